@@ -21,7 +21,7 @@ PACKAGE = "gradientmail_core/tensors"
 SOURCE = Path(__file__).resolve().parents[1] / "core" / PACKAGE / "compiled_loops.c"
 FLAGS = ["-O3", "-std=gnu11", "-ffp-contract=fast", "-fno-math-errno", "-fPIC", "-shared"]
 OLDEST_MACOS = "11.0"  # the first one for Apple silicon
-X86 = {"avx512": ["-mavx512f", "-mavx512bw", "-mavx512vl", "-mfma"], "avx2": ["-mavx2", "-mfma"]}
+X86 = {"avx512": ["-mavx512f", "-mavx512bw", "-mavx512vl", "-mbmi2", "-mfma"], "avx2": ["-mavx2", "-mfma"]}
 INSTRUCTION_SETS: dict[str, dict[str, list[str]]] = {"x86_64": X86, "aarch64": {"arm64": []}, "arm64": {"arm64": []}}
 """The compiler flags for each instruction set of each processor type.
 

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from gradientmail_core.tensors import compiled_loops, kernels
 from gradientmail_core.tensors.codec_buffers import ExactBuffers
-from gradientmail_core.tensors.codec_integer import INT2, sum_int2_squares
+from gradientmail_core.tensors.codec_integer import INT2, decode_int2_groups, sum_int2_squares
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
 from gradientmail_core.tensors.encoded_sums import add_encoded
 from gradientmail_core.tensors.kernels import BLOCK, SPAN
@@ -44,9 +44,11 @@ MIN_NORM = 1e-30
 
 LANES = 2048
 """Squares are added up in this many columns, which fit into a core's first-level cache."""
+_TOTALS = 16
+"""The columns are then added to this many totals, side by side. Both numbers are also in ``compiled_loops.c``."""
 
-_COUNTED_GROUPS = 4096
-"""How many groups of INT2 values are summed at a time. Their codes fit into a core's cache."""
+_COUNTED_GROUPS = 16384
+"""How many groups of INT2 values are summed at a time. Without the compiled loops, that needs a few MB."""
 
 _MIN_PAIR_WEIGHT = 1e-5
 """If all pairs together have a smaller relative weight, rounding errors hide their cosine."""
@@ -212,10 +214,8 @@ def sum_encoded_squares(delta: InMemoryFragment, layout: FragmentLayout) -> Piec
         stop = min(start + _COUNTED_GROUPS, whole_groups)
         group_squares[start:stop] = sum_int2_squares(parts, start, stop)
 
-    @lru_cache(maxsize=1)  # the next piece begins in the group in which this one ends
-    def read_group(start: int) -> FlatArray:
-        stop = min(start + group_size, layout.size)
-        return delta.read(start, stop, np.empty(stop - start, np.float32))
+    border_rows = _find_border_groups(layout)
+    border_squares = np.square(decode_int2_groups(parts, list(border_rows)), dtype=np.float64)
 
     totals = np.zeros(len(layout.pieces))
     for number, piece in enumerate(layout.pieces):
@@ -232,9 +232,17 @@ def sum_encoded_squares(delta: InMemoryFragment, layout: FragmentLayout) -> Piec
         totals[number] = group_squares[inner_start // group_size : inner_stop // group_size].sum()
         for begin, end in ((start, inner_start), (inner_stop, stop)):
             if begin < end:
-                skipped = begin % group_size
-                totals[number] += _sum_squares_exactly(read_group(begin - skipped)[skipped:][: end - begin])
+                group, skipped = divmod(begin, group_size)
+                totals[number] += border_squares[border_rows[group], skipped : skipped + end - begin].sum()
     return totals
+
+
+@lru_cache(maxsize=1024)
+def _find_border_groups(layout: FragmentLayout) -> dict[int, int]:
+    """Return the numbers of the INT2 groups inside which a piece ends, each with its position among these groups."""
+    ends = (piece.offset + piece.elements for piece in layout.pieces)
+    groups = sorted({end // INT2.group for end in ends if end % INT2.group})
+    return {group: row for row, group in enumerate(groups)}
 
 
 def fragment_norm(squares: PieceTotals) -> float:
@@ -264,21 +272,42 @@ def weighted_sum(
     factors = coefficients.astype(np.float32)
     segment_sums = np.zeros(_count_segments(measured.segments))
     # With one factor for each whole delta, some formats can be added up faster from their codes.
-    is_uniform = cosine is None and factors.size and (factors == factors[:, :1]).all()
+    is_uniform = factors.size and (factors == factors[:, :1]).all()
+    uniform_factors = factors[:, :1].ravel().tolist()
     encoded = [contribution.encoded for contribution in measured.contributions]
+
+    def sum_whole_spans(start: int, stop: int) -> int:
+        """Add up as many spans as possible in one pass, together with their squares; return where they end."""
+        spans = measured.segments[start // SPAN : stop // SPAN]
+        if not spans:
+            return start
+        total = delta[start : start + len(spans) * SPAN]
+        places = [
+            slice(number * SPAN + segment.place.start, number * SPAN + segment.place.stop)
+            for number, segments in enumerate(spans)
+            for segment in segments
+        ]
+        squares = compiled_loops.RowSquares(places, np.empty(len(places)))
+        if not add_encoded(encoded, uniform_factors, start, total, squares=squares):
+            return start
+        first = spans[0][0].index
+        segment_sums[first : first + len(places)] = _sum_squares(total, places, squares.totals.tolist())
+        return start + total.size
 
     def sum_span(start: int, stop: int) -> None:
         segments = measured.segments[start // SPAN]
         total = delta[start:stop]
         unit_sum = cosine.unit_buffer(stop - start) if cosine is not None else None
-        is_added = is_uniform and add_encoded(encoded, factors[:, 0].tolist(), start, total)
+        is_added = is_uniform and add_encoded(encoded, uniform_factors, start, total)
+        if is_added and cosine is not None and unit_sum is not None:
+            is_added = add_encoded(encoded, cosine.reciprocals, start, unit_sum)
         if not is_added:
             _accumulate(measured, factors, segments, start, total, cosine, unit_sum)
         _store_square_sums(total, segments, segment_sums)
         if cosine is not None:
             cosine.store_sum(start, unit_sum)
 
-    kernels.for_spans(delta.size, sum_span)
+    kernels.for_spans(delta.size, sum_span, sum_whole_spans if is_uniform and cosine is None else None)
     return delta, _sum_by_piece(segment_sums, measured.segments, len(measured.layout.pieces))
 
 
@@ -432,7 +461,8 @@ class CosineAccumulator:
 
     def __init__(self, measured: MeasuredContributions) -> None:
         self._count = sum(norm >= MIN_NORM for norm in measured.norms)
-        self._reciprocals = [np.float32(1.0 / norm if norm >= MIN_NORM else 0.0) for norm in measured.norms]
+        self.reciprocals = [1.0 / norm if norm >= MIN_NORM else 0.0 for norm in measured.norms]
+        """The factor that scales each delta to unit length."""
         self._squares = [0.0] * math.ceil(measured.layout.size / BLOCK)
 
     def unit_buffer(self, size: int) -> FlatArray | None:
@@ -454,9 +484,9 @@ class CosineAccumulator:
         if unit_sum is None:
             return
         if number == 0:
-            np.multiply(values, self._reciprocals[number], out=unit_sum)
+            np.multiply(values, np.float32(self.reciprocals[number]), out=unit_sum)
         else:
-            np.multiply(values, self._reciprocals[number], out=spare)
+            np.multiply(values, np.float32(self.reciprocals[number]), out=spare)
             np.add(unit_sum, spare, out=unit_sum)
 
     def store_sum(self, start: int, unit_sum: FlatArray | None) -> None:
@@ -534,31 +564,36 @@ def _store_square_sums(values: FlatArray, segments: SpanSegments, segment_sums: 
         segment_sums[segment.index] = total
 
 
-def _sum_squares(values: FlatArray, places: Sequence[slice]) -> list[float]:
-    """Return the sum of squares of ``values[place]`` for each of the ``places``.
+def _sum_squares(values: FlatArray, places: Sequence[slice], of_rows: Sequence[float] | None = None) -> list[float]:
+    """Return the sum of squares of ``values[place]`` for each of the ``places``, which are at most one span long.
 
     They are computed in fp32, which is twice as fast, with a relative error of at most 8e-6 and usually 1e-8. If fp32
     can't represent the squares, or a value is not finite, fp64 is used.
+
+    Args:
+        of_rows: The result of :func:`_sum_row_squares` for each place, if it is known already.
     """
+    sums = []
     with np.errstate(over="ignore", invalid="ignore", under="ignore"):  # callers check whether the result is finite
-        sums = [_sum_squares_in_lanes(values[place]) for place in places]
-        return [
-            total if _MIN_FP32_SQUARES <= total < math.inf else _sum_squares_exactly(values[place])
-            for total, place in zip(sums, places, strict=True)
-        ]
+        for number, place in enumerate(places):
+            part = values[place]
+            whole = part.size // LANES * LANES
+            total = _sum_row_squares(part[:whole]) if of_rows is None else of_rows[number]
+            if whole < part.size:
+                total += float(np.add.reduce(np.square(part[whole:]).astype(np.float64)))
+            sums.append(total if _MIN_FP32_SQUARES <= total < math.inf else _sum_squares_exactly(part))
+    return sums
 
 
-def _sum_squares_in_lanes(values: FlatArray) -> float:
-    """Return the sum of squares of at most one span, added in fp32 in :data:`LANES` columns and then in fp64."""
-    whole = values.size // LANES * LANES
-    total = np.add.reduce(np.square(values[whole:]).astype(np.float64)) if whole < values.size else 0.0
-    if whole:
-        lanes = np.zeros(LANES, np.float32)
-        if not compiled_loops.add_squares(values[:whole], lanes):
-            squares = np.square(values[:whole], out=_scratch("merge.squares", whole))
-            np.add.reduce(squares.reshape(-1, LANES), axis=0, out=lanes)
-        total += np.add.reduce(lanes.astype(np.float64))
-    return float(total)
+def _sum_row_squares(values: FlatArray) -> float:
+    """Return the sum of squares of whole rows of :data:`LANES` values, added in fp32 by column and then in fp64."""
+    if not values.size:
+        return 0.0
+    lanes = np.zeros(LANES, np.float32)
+    if not compiled_loops.add_squares(values, lanes):
+        squares = np.square(values, out=_scratch("merge.squares", values.size))
+        np.add.reduce(squares.reshape(-1, LANES), axis=0, out=lanes)
+    return kernels.sum_in_order(np.add.reduce(lanes.astype(np.float64).reshape(-1, _TOTALS), axis=0).tolist())
 
 
 def _sum_squares_exactly(values: FlatArray) -> float:

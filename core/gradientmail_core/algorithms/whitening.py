@@ -38,7 +38,7 @@ TILE_LENGTH: Final = 2048
 """The most rows of a tile that runs down the rows. Longer ones would leave the cache before their second reading."""
 SLAB_ELEMENTS: Final = 4 * BLOCK
 """Smaller slabs would spend their time in Python, and larger ones outside the processor's cache."""
-GROUP_ELEMENTS: Final = 8 * BLOCK
+GROUP_ELEMENTS: Final = 16 * BLOCK
 """A group of bands is full at this size. Smaller ones would spend their time in Python, larger ones miss the cache."""
 MAX_SIDE: Final = 16384
 """Longer rows are cut, which bounds the memory for a slab."""

@@ -1,6 +1,7 @@
 """Encodes the change from one version of a fragment to the next, and keeps what the codec leaves out."""
 
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
@@ -41,10 +42,6 @@ def encode_change(
     non_finite_starts: list[int] = []
 
     def encode_span(start: int, stop: int) -> None:
-        # The compiled loop encodes as much as it can, and numpy the rest.
-        start = encoder.encode_difference(start, stop, (stepped, previous), parts, stepped)
-        if start == stop:
-            return
         old = previous[start:stop]
         new = stepped[start:stop]
         with np.errstate(invalid="ignore", over="ignore"):
@@ -53,5 +50,7 @@ def encode_change(
         if not is_finite(new):
             non_finite_starts.append(start)
 
-    for_spans(stepped.size, encode_span)
+    # The compiled loop encodes as much as it can, and numpy the rest.
+    shortcut = partial(encoder.encode_difference, operands=(stepped, previous), parts=parts, sums=stepped)
+    for_spans(stepped.size, encode_span, shortcut)
     return None if non_finite_starts else EncodedChange(InMemoryFragment(codec, parts), encoder.residual)

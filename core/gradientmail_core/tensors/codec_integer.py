@@ -156,6 +156,23 @@ class FourLevelCoder:
             rows += np.float32(0.0)  # a level of zero has no sign
 
 
+def decode_int2_groups(parts: Sequence[Uint8Array], groups: Sequence[int]) -> Rows:
+    """Return a row with the values of each of these groups of an INT2 fragment.
+
+    Args:
+        parts: The fragment's scales and codes.
+        groups: The numbers of the groups. The row of a shorter last group ends with values that mean nothing.
+    """
+    rows = np.empty((len(groups), INT2.group), np.float32)
+    if groups:
+        code_bytes = INT2.group // 4
+        scales = b"".join(parts[0][4 * group : 4 * (group + 1)].tobytes() for group in groups)
+        codes = (parts[1][code_bytes * group : code_bytes * (group + 1)].tobytes() for group in groups)
+        packed = b"".join(group_codes.ljust(code_bytes, b"\0") for group_codes in codes)
+        INT2.decode([np.frombuffer(scales, np.uint8), np.frombuffer(packed, np.uint8)], 0, rows.size, rows.reshape(-1))
+    return rows
+
+
 def sum_int2_squares(parts: Sequence[Uint8Array], start: int, stop: int) -> NDArray[np.float64]:
     """Return the sum of the squared values of each group in an INT2 fragment, without decoding the values.
 

@@ -8,31 +8,26 @@
 #include <stdint.h>
 #include <string.h>
 
-/* A product keeps ROWS * VECTORS sums in registers. STREAM writes a vector to memory, past the caches. */
+/* A product keeps ROWS * VECTORS sums in registers. */
 #if defined(__AVX512F__)
 #include <immintrin.h>
-enum { LANES = 16, VECTORS = 4, CAN_STREAM = 1 };
-#define STREAM _mm512_stream_ps
-#define FINISH_STREAMS _mm_sfence
+enum { LANES = 16, VECTORS = 4 };
 #elif defined(__AVX2__)
 #include <immintrin.h>
-enum { LANES = 8, VECTORS = 2, CAN_STREAM = 1 };
-#define STREAM _mm256_stream_ps
-#define FINISH_STREAMS _mm_sfence
+enum { LANES = 8, VECTORS = 2 };
 #else
-enum { LANES = 4, VECTORS = 4, CAN_STREAM = 0 };
-#define STREAM(target, values) store(target, values, LANES)
-#define FINISH_STREAMS()
+enum { LANES = 4, VECTORS = 4 };
 #endif
 enum { ROWS = 4, SIDE = 64, GROUP = 256 };
-enum { LINE = 16 }; /* values in a cache line */
-enum { SLICE = VECTORS * LANES }; /* columns that a product works on at once */
-enum { STRIP_ROWS = 16 };         /* with 8, a step takes a quarter longer; 32 gain nothing */
-enum { PANEL = 1024 };            /* columns of a strip; with 256, a step takes a fifth longer */
-enum { BLOCKS = 8 };              /* are read side by side; 4 take a third longer for rows of 384, and 16 gain little */
-enum { TURN = 128 };              /* values that are read or stepped between products; 64 and 256 are a little slower */
-enum { AHEAD = 2 * GROUP };       /* encoding so many values takes longer than memory needs to answer */
-enum { TURNS_AHEAD = 2 * TURN };  /* and so do the products for so many */
+enum { COLUMNS = 2048, TOTALS = 16 }; /* of a sum of squares, as in reduction.py */
+enum { LINE = 16 };                   /* values in a cache line */
+enum { SLICE = VECTORS * LANES };     /* columns that a product works on at once */
+enum { STRIP_ROWS = 16 };             /* with 8, a step takes a quarter longer; 32 gain nothing */
+enum { PANEL = 1024 };                /* columns of a strip; with 256, a step takes a fifth longer */
+enum { BLOCKS = 8 };                  /* tall tiles that are measured side by side, so that long rows are read */
+enum { AHEAD = 2 * GROUP };           /* encoding so many values takes longer than memory needs to answer */
+enum { LEAD = 256 };                  /* and so does the outer step of so many */
+enum { MAX_WISHED_ARRAYS = 6, MAX_WISHES = MAX_WISHED_ARRAYS * ROWS * SIDE / LINE };
 
 #define INLINE static inline __attribute__((always_inline))
 #define SIGN 0x80000000u
@@ -44,12 +39,13 @@ typedef float floats __attribute__((vector_size(4 * LANES), aligned(1), may_alia
 typedef float four __attribute__((vector_size(16), may_alias));
 typedef uint32_t words __attribute__((vector_size(4 * LANES)));
 typedef uint16_t halves __attribute__((vector_size(2 * LANES), aligned(1), may_alias));
+typedef uint64_t longs __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
 typedef float block[SIDE * SIDE] __attribute__((aligned(64)));
 
 int is_supported(void) {
 #if defined(__AVX512F__)
     return __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
-           __builtin_cpu_supports("avx512vl");
+           __builtin_cpu_supports("avx512vl") && __builtin_cpu_supports("bmi2");
 #elif defined(__AVX2__)
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
 #else
@@ -97,135 +93,202 @@ INLINE float add_lanes(floats values) {
     return (sums[0] + sums[2]) + (sums[1] + sums[3]);
 }
 
+INLINE words number_lanes(void) {
+    words numbers;
+    for (int lane = 0; lane < LANES; lane++) numbers[lane] = lane;
+    return numbers;
+}
+
+/* Asks memory for a cache line, once for all vectors in it. The processor has only about ten requests under way, and
+ * waits if it gets more at once. So they are spread over the arithmetic. */
+INLINE void ask_for(const float *values, count at) {
+    if (at % LINE == 0) __builtin_prefetch(values + at);
+}
+
 /* -- error feedback. Sizes are multiples of GROUP. ------------------------------------------------------------- */
 
+INLINE floats load_patterns(const uint16_t *patterns) {
+    return (floats)(__builtin_convertvector(*(const halves *)patterns, words) << 16);
+}
+
+/* Rounds to the nearest bf16 number, and ties to the even one. NaN stays NaN. */
+INLINE floats round_like_bf16(floats values) {
+    words bits = (words)values;
+    return (floats)choose((words)(values == values), (bits + 0x7FFF + (bits >> 16 & 1)) & 0xFFFF0000u, bits);
+}
+
+/* Ties round away from zero. */
+INLINE void store_patterns(uint16_t *patterns, floats values) {
+    *(halves *)patterns = __builtin_convertvector(((words)values + 0x8000) >> 16, halves);
+}
+
 void add_bf16(float *values, const uint16_t *patterns, count size, float factor) {
-    for (count at = 0; at < size; at += LANES) {
-        words wide = __builtin_convertvector(*(const halves *)(patterns + at), words) << 16;
-        *(floats *)(values + at) += (floats)wide * factor;
-    }
+    for (count at = 0; at < size; at += LANES)
+        store(values + at, multiply_add(load_patterns(patterns + at), factor, load(values + at, LANES)), LANES);
 }
 
 void subtract_to_bf16(const float *a, const float *b, uint16_t *patterns, count size) {
-    for (count at = 0; at < size; at += LANES) {
-        words bits = (words)(*(const floats *)(a + at) - *(const floats *)(b + at));
-        *(halves *)(patterns + at) = __builtin_convertvector((bits + 0x8000) >> 16, halves);
-    }
+    for (count at = 0; at < size; at += LANES) store_patterns(patterns + at, load(a + at, LANES) - load(b + at, LANES));
 }
 
 /* -- two bits for each value ----------------------------------------------------------------------------------- */
 
-int encode_int2(const float *values, count groups, float *levels, uint8_t *packed, float share, float low, float high) {
-    for (; groups--; values += GROUP, levels += 2, packed += GROUP / 4) {
-        floats sums = {0}, squares = {0}, sums_above = {0}, counts = {0}, ones = sums + 1.0f;
-        words is_zero = {0};
-        for (int at = 0; at < GROUP; at += LANES) {
-            floats magnitudes = (floats)((words)load(values + at, LANES) & ~SIGN);
-            sums += magnitudes;
-            squares += magnitudes * magnitudes;
-            is_zero |= (words)(magnitudes == 0.0f);
-        }
-        float total = add_lanes(sums);
-        if (!(total == 0 || (total >= low && total <= high))) return 0;
-        int has_zero = add_lanes((floats)((words)ones & is_zero)) > 0;
-        float border = total == 0 ? 0 : (has_zero ? ZERO_BORDER_SHARE : share) * add_lanes(squares) / total;
-        border = has_zero || border > total / GROUP ? border : total / GROUP;
-        uint32_t codes[GROUP], fours[GROUP / 4];
-        for (int at = 0; at < GROUP; at += LANES) {
-            floats some = load(values + at, LANES), magnitudes = (floats)((words)some & ~SIGN);
-            words is_high = (words)(magnitudes > border), code = (is_high & 1) | ((words)(some < 0.0f) & 2);
-            sums_above += (floats)((words)magnitudes & is_high);
-            counts += (floats)((words)ones & is_high);
-            memcpy(codes + at, &code, sizeof code);
-        }
-        for (int at = 0; at < GROUP; at++) ((uint8_t *)fours)[at] = (uint8_t)codes[at];
-        for (int at = 0; at < GROUP / 4; at++) packed[at] = (uint8_t)(fours[at] * 0x01041040u >> 24);
-        float above = add_lanes(sums_above), highs = add_lanes(counts);
-        levels[0] = !has_zero && total > above && highs < GROUP ? (total - above) / (GROUP - highs) : 0;
-        levels[1] = highs > 0 ? above / highs : 0;
+/* Returns two bits for each value: whether it is above the border, and whether it is negative. */
+INLINE uint32_t pack_codes(floats values, floats magnitudes, float border) {
+#if defined(__AVX512F__)
+    return _pdep_u32(_mm512_cmp_ps_mask(magnitudes, _mm512_set1_ps(border), _CMP_GT_OQ), 0x55555555u) |
+           _pdep_u32(_mm512_cmp_ps_mask(values, _mm512_setzero_ps(), _CMP_LT_OQ), 0xAAAAAAAAu);
+#elif defined(__AVX2__)
+    /* The mask has the top bit of each byte. So each value gets two bytes. */
+    words both = ((words)(magnitudes > border) & 0x80) | ((words)(values < 0.0f) & 0x8000);
+    __m128i low = _mm256_castsi256_si128((__m256i)both), high = _mm256_extracti128_si256((__m256i)both, 1);
+    return _mm_movemask_epi8(_mm_packus_epi32(low, high));
+#else
+    words codes = (((words)(magnitudes > border) & 1) | ((words)(values < 0.0f) & 2)) << 2 * number_lanes();
+    return codes[0] + codes[1] + codes[2] + codes[3];
+#endif
+}
+
+/* Encodes one group, and meanwhile asks memory for two others. Returns 0 if its sum isn't safe. */
+INLINE int encode_group(const float *values, float *levels, uint8_t *packed, float share, float low, float high,
+                        const float *wanted, const float *also_wanted) {
+    floats sums = {0}, squares = {0}, sums_above = {0}, counts = {0}, ones = sums + 1.0f;
+    words is_zero = {0};
+    for (int at = 0; at < GROUP; at += LANES) {
+        floats magnitudes = (floats)((words)load(values + at, LANES) & ~SIGN);
+        ask_for(wanted, at);
+        sums += magnitudes;
+        squares += magnitudes * magnitudes;
+        is_zero |= (words)(magnitudes == 0.0f);
     }
+    float total = add_lanes(sums);
+    if (!(total == 0 || (total >= low && total <= high))) return 0;
+    int has_zero = add_lanes((floats)((words)ones & is_zero)) > 0;
+    float border = total == 0 ? 0 : (has_zero ? ZERO_BORDER_SHARE : share) * add_lanes(squares) / total;
+    border = has_zero || border > total / GROUP ? border : total / GROUP;
+    for (int at = 0; at < GROUP; at += LANES) {
+        floats some = load(values + at, LANES), magnitudes = (floats)((words)some & ~SIGN);
+        words is_high = (words)(magnitudes > border);
+        ask_for(also_wanted, at);
+        sums_above += (floats)((words)magnitudes & is_high);
+        counts += (floats)((words)ones & is_high);
+        uint32_t codes = pack_codes(some, magnitudes, border);
+        memcpy(packed + at / 4, &codes, LANES / 4);
+    }
+    float above = add_lanes(sums_above), highs = add_lanes(counts);
+    levels[0] = !has_zero && total > above && highs < GROUP ? (total - above) / (GROUP - highs) : 0;
+    levels[1] = highs > 0 ? above / highs : 0;
     return 1;
 }
 
+int encode_int2(const float *values, count groups, float *levels, uint8_t *packed, float share, float low, float high) {
+    for (; groups--; values += GROUP, levels += 2, packed += GROUP / 4)
+        if (!encode_group(values, levels, packed, share, low, high, values + AHEAD, values + AHEAD)) return 0;
+    return 1;
+}
+
+/* Finds what the four codes of a group stand for, and repeats that across a vector. A level of zero has no sign.
+ * Returns 0 if a level is negative or not finite. */
+INLINE int read_levels(const uint8_t *scales, floats *table) {
+    uint32_t both;
+    memcpy(&both, scales, 4);
+    words lanes = number_lanes(), zeros = {0};
+    words levels = choose((words)((lanes & 1) != 0), zeros + (both & 0xFFFF0000u), zeros + (both << 16));
+    *table = (floats)(levels | ((words)(levels != 0) & (lanes & 2) << 30));
+    return both << 16 < INFINITE && both < INFINITE;
+}
+
+/* Returns the entries of such a table for the next LANES codes. */
+INLINE floats look_up(floats table, const uint8_t *packed) {
+    uint32_t bits = 0;
+    memcpy(&bits, packed, LANES / 4);
+    words zeros = {0}, codes = (zeros + bits) >> 2 * number_lanes(); /* only the lowest two bits of each count */
+#if defined(__AVX512F__)
+    return _mm512_permutevar_ps(table, (__m512i)codes);
+#elif defined(__AVX2__)
+    return _mm256_permutevar_ps(table, (__m256i)codes);
+#else
+    words entries = (words)table, is_high = (words)((codes & 1) != 0);
+    words positive = choose(is_high, zeros + entries[1], zeros + entries[0]);
+    words negative = choose(is_high, zeros + entries[3], zeros + entries[2]);
+    return (floats)choose((words)((codes & 2) != 0), negative, positive);
+#endif
+}
+
 int decode_int2(const uint8_t *packed, const uint8_t *scales, count groups, float *values) {
-    words zeros = {0}, high_bits = {0};
-    for (int lane = 0; lane < LANES; lane++) high_bits[lane] = 1u << 2 * lane;
-    for (; groups--; scales += 4) {
-        uint32_t both;
-        memcpy(&both, scales, 4);
-        uint32_t low = both << 16, high = both & 0xFFFF0000u;
-        if (low >= INFINITE || high >= INFINITE) return 0;
-        for (int at = 0; at < GROUP; at += LANES, packed += LANES / 4, values += LANES) {
-            uint32_t codes = 0;
-            memcpy(&codes, packed, LANES / 4);
-            words level = choose((words)((high_bits & codes) != 0), zeros + high, zeros + low);
-            words is_negative = (words)((high_bits << 1 & codes) != 0) & (words)(level != 0);
-            *(floats *)values = (floats)(level | (is_negative & SIGN));
-        }
+    for (; groups--; scales += 4, packed += GROUP / 4, values += GROUP) {
+        floats table;
+        if (!read_levels(scales, &table)) return 0;
+        for (int at = 0; at < GROUP; at += LANES) store(values + at, look_up(table, packed + at / 4), LANES);
     }
     return 1;
 }
 
 /* Does all of the above for one group after the other, while the next ones arrive from memory. `earlier` and `sums`
- * may be NULL, and `sums` may be `a`. Returns how many groups were encoded before the first one with unsafe sums. */
-count encode_difference(const float *a, const float *b, const uint16_t *earlier, float decay, count groups,
+ * may be NULL, and `sums` may be `a`. If `b` is in bf16, `a` is rounded to that, and `sums` must be NULL.
+ * Returns how many groups were encoded before the first one with unsafe sums. */
+count encode_difference(const float *a, const void *b, int is_bf16, const uint16_t *earlier, float decay, count groups,
                         uint8_t *scales, uint8_t *packed, uint16_t *residual, float *sums, float share, float low,
                         float high) {
+    const float *b_values = b;
+    const uint16_t *b_patterns = b;
     for (count group = 0, start = 0; group < groups; group++, start += GROUP, scales += 4, packed += GROUP / 4) {
-        float values[GROUP], decoded[GROUP], levels[2];
-        for (count at = start + AHEAD; at < least(start + AHEAD + GROUP, groups * GROUP); at += LINE) {
-            __builtin_prefetch(a + at), __builtin_prefetch(b + at), __builtin_prefetch(residual + at);
-            if (earlier) __builtin_prefetch(earlier + at);
+        float values[GROUP] __attribute__((aligned(64))), levels[2];
+        for (int at = 0; at < GROUP; at += LANES) {
+            floats some = load(a + start + at, LANES);
+            if (is_bf16) some = round_like_bf16(some) - load_patterns(b_patterns + start + at);
+            else some -= load(b_values + start + at, LANES);
+            if (earlier) some = multiply_add(load_patterns(earlier + start + at), decay, some);
+            if (earlier && at % (2 * LINE) == 0) __builtin_prefetch(earlier + start + AHEAD + at);
+            store(values + at, some, LANES);
         }
-        for (int at = 0; at < GROUP; at += LANES)
-            store(values + at, load(a + start + at, LANES) - load(b + start + at, LANES), LANES);
-        if (earlier) add_bf16(values, earlier + start, GROUP, decay);
-        if (!encode_int2(values, 1, levels, packed, share, low, high)) return group;
+        const float *later_b = b_values + (start + AHEAD) / (is_bf16 ? 2 : 1);
+        if (!encode_group(values, levels, packed, share, low, high, a + start + AHEAD, later_b)) return group;
         for (int level = 0; level < 2; level++) {
             uint32_t bits;
             memcpy(&bits, levels + level, 4);
             uint16_t pattern = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16; /* ties to even */
             memcpy(scales + 2 * level, &pattern, 2);
         }
-        decode_int2(packed, scales, 1, decoded);
-        subtract_to_bf16(values, decoded, residual + start, GROUP);
-        for (int at = 0; sums && at < GROUP; at += LANES)
-            store(sums + start + at, load(b + start + at, LANES) + load(decoded + at, LANES), LANES);
+        floats table;
+        read_levels(scales, &table);
+        __builtin_prefetch(packed + 2 * AHEAD / 4);
+        for (int at = 0; at < GROUP; at += LANES) {
+            floats decoded = look_up(table, packed + at / 4);
+            if (at % (2 * LINE) == 0) __builtin_prefetch(residual + start + AHEAD + at);
+            store_patterns(residual + start + at, load(values + at, LANES) - decoded);
+            if (sums) store(sums + start + at, load(b_values + start + at, LANES) + decoded, LANES);
+        }
     }
     return groups;
 }
 
 /* -- sums with the bits that numpy gives ------------------------------------------------------------------------ */
 
-/* `base` may be NULL. Levels are multiplied before they are chosen, so no product is fused with its sum. */
-int add_int2(const uint8_t *const *packed, const uint8_t *const *scales, const float *factors, count terms,
-             count groups, const float *base, float *sums) {
-    words zeros = {0}, high_bits = {0};
-    for (int lane = 0; lane < LANES; lane++) high_bits[lane] = 1u << 2 * lane;
-    for (count group = 0, start = 0; group < groups; group++, start += GROUP) {
-        for (count at = start + AHEAD; at < least(start + AHEAD + GROUP, groups * GROUP); at += LINE) {
-            __builtin_prefetch(sums + at);
-            if (base) __builtin_prefetch(base + at);
-        }
-        for (count term = 0; term < terms; term++) {
-            uint32_t both;
-            memcpy(&both, scales[term] + 4 * group, 4);
-            if (both << 16 >= INFINITE || both >= INFINITE) return 0;
-            words low = zeros + (both << 16), high = zeros + (both & 0xFFFF0000u);
-            words signs = choose((words)(low != 0), zeros + SIGN, zeros); /* a level of zero has no sign */
-            words high_signs = choose((words)(high != 0), zeros + SIGN, zeros);
-            low = (words)((floats)low * factors[term]), high = (words)((floats)high * factors[term]);
+typedef struct {
+    const uint8_t *const *packed, *const *scales;
+    const float *factors;
+    count size;
+} terms;
+
+/* Levels are multiplied before they are chosen, so no product is fused with its sum. */
+INLINE int add_groups(terms of, count group, count end, const float *base, float *sums) {
+    for (count start = group * GROUP; group < end; group++, start += GROUP)
+        for (count term = 0; term < of.size; term++) {
+            floats table;
+            if (!read_levels(of.scales[term] + 4 * group, &table)) return 0;
+            table *= of.factors[term];
+            const uint8_t *codes = of.packed[term] + start / 4;
             const float *before = term ? sums : base;
-            for (count at = start; at < start + GROUP; at += LANES) {
-                uint32_t codes = 0;
-                memcpy(&codes, packed[term] + at / 4, LANES / 4);
-                words is_high = (words)((high_bits & codes) != 0), is_negative = (words)((high_bits << 1 & codes) != 0);
-                floats sum = (floats)(choose(is_high, high, low) ^ (is_negative & choose(is_high, high_signs, signs)));
-                if (before) sum += load(before + at, LANES);
-                store(sums + at, sum, LANES);
+            __builtin_prefetch(codes + 2 * AHEAD / 4);
+            for (int at = 0; at < GROUP; at += LANES) {
+                floats sum = look_up(table, codes + at / 4);
+                if (!term) ask_for(sums + start + AHEAD, at);
+                if (!term && base) ask_for(base + start + AHEAD, at);
+                if (before) sum += load(before + start + at, LANES);
+                store(sums + start + at, sum, LANES);
             }
         }
-    }
     return 1;
 }
 
@@ -236,8 +299,36 @@ void add_squares(const float *values, count size, count columns, float *sums) {
     for (; size; size -= columns, values += columns)
         for (count at = 0; at < columns; at += LANES) {
             floats some = load(values + at, LANES);
+            ask_for(values + AHEAD, at);
             *(floats *)(sums + at) += (floats)((words)(some * some) | zero);
         }
+}
+
+static double add_columns(const float *columns) {
+    double totals[TOTALS] = {0}, total = 0;
+    for (int start = 0; start < COLUMNS; start += TOTALS)
+        for (int at = 0; at < TOTALS; at++) totals[at] += columns[start + at];
+    for (int at = 0; at < TOTALS; at++) total += totals[at];
+    return total;
+}
+
+/* `base` may be NULL. `places` has the start and the end of each segment of the sums, in order. The squares of its
+ * whole rows of COLUMNS values are added up as soon as a row is complete, because then it is still in the cache. */
+int add_int2(const uint8_t *const *packed, const uint8_t *const *scales, const float *factors, count size, count groups,
+             const float *base, float *sums, const count *places, count segments, double *squares) {
+    terms of = {packed, scales, factors, size};
+    count done = 0;
+    for (; segments--; places += 2) {
+        float columns[COLUMNS] __attribute__((aligned(64))) = {0};
+        for (count start = places[0]; start + COLUMNS <= places[1]; start += COLUMNS) {
+            count needed = round_up(start + COLUMNS, GROUP) / GROUP;
+            if (!add_groups(of, done, needed, base, sums)) return 0;
+            done = needed;
+            add_squares(sums + start, COLUMNS, COLUMNS, columns);
+        }
+        *squares++ = add_columns(columns);
+    }
+    return add_groups(of, done, groups, base, sums);
 }
 
 /* The products are exact. */
@@ -246,6 +337,7 @@ void sum_int2_squares(const uint8_t *packed, const uint8_t *scales, count groups
         uint64_t codes[GROUP / 32];
         uint32_t both, patterns[2];
         float levels[2];
+        __builtin_prefetch(packed + 32 * GROUP / 4);
         memcpy(codes, packed, sizeof codes), memcpy(&both, scales, 4);
         patterns[0] = both << 16, patterns[1] = both & 0xFFFF0000u;
         memcpy(levels, patterns, sizeof levels);
@@ -255,16 +347,28 @@ void sum_int2_squares(const uint8_t *packed, const uint8_t *scales, count groups
     }
 }
 
-/* Writes the sum of each row, and behind them that of each column. */
-void sum_table(const uint8_t *restrict table, count rows, count columns, uint64_t *restrict sums) {
-    uint64_t *restrict of_columns = memset(sums + rows, 0, 8 * columns);
-    for (count row = 0; row < rows; row++) {
-        uint64_t total = 0, value;
-        for (count at = 0; at < columns; at++, table += 8) {
-            memcpy(&value, table, 8);
-            total += value, of_columns[at] += value;
+/* `size` is a multiple of GROUP. `out` may be `a` or `b`. */
+void subtract(const float *a, const float *b, float *out, count size) {
+    for (count at = 0; at < size; at += LANES) {
+        ask_for(a + AHEAD, at), ask_for(b + AHEAD, at), ask_for(out + AHEAD, at);
+        store(out + at, load(a + at, LANES) - load(b + at, LANES), LANES);
+    }
+}
+
+/* Writes the sum of each row of each table, and behind them that of each column. A row consists of whole lines. */
+void sum_tables(const uint8_t *cells, count tables, count rows, count columns, uint64_t *sums) {
+    for (; tables--; sums += rows + columns) {
+        uint64_t *of_columns = memset(sums + rows, 0, 8 * columns);
+        for (count row = 0; row < rows; row++) {
+            longs totals = {0};
+            for (count at = 0; at < columns; at += LANES / 2, cells += 4 * LANES) {
+                longs some = *(const longs *)cells;
+                if (at % (LINE / 2) == 0) __builtin_prefetch(cells + 4 * AHEAD);
+                totals += some, *(longs *)(of_columns + at) += some;
+            }
+            sums[row] = 0;
+            for (int lane = 0; lane < LANES / 2; lane++) sums[row] += totals[lane];
         }
-        sums[row] = total;
     }
 }
 
@@ -310,38 +414,62 @@ static void mirror(float *matrix, count width) {
         for (count at = 0; at < row; at += 4) transpose_four(matrix + row * SIDE + at, matrix + at * SIDE + row);
 }
 
+/* The cache lines that a product asks memory for, one with each of its terms. So the processor multiplies and waits for
+ * memory at the same time. They cover ROWS rows of some arrays, and each product moves them to a place of its own. */
+typedef struct {
+    const float *lines[MAX_WISHES];
+    count size;
+} wishes;
+
+/* Repeats lines if there are fewer than the `depth` of the products. If a row doesn't begin at the start of a line,
+ * its first line came with the values before it. So each wish is for the last of LINE values. */
+static void list_wishes(const float *const *arrays, count number, count stride, count columns, count depth,
+                        wishes *list) {
+    const float *lines[MAX_WISHES];
+    count size = 0;
+    for (count row = 0; row < ROWS; row++)
+        for (count array = 0; array < number; array++)
+            for (count at = 0; at < columns; at += LINE) lines[size++] = arrays[array] + row * stride + at + LINE - 1;
+    list->size = size < depth ? depth : size;
+    for (count at = 0, pace = (size << 16) / list->size + 1; at < list->size; at++)
+        list->lines[at] = lines[at * pace >> 16];
+}
+
 /* ROWS rows and some vectors of a product. An element of `a` is at row * down + index * along. The rows of `b` and `c`
- * are a pitch apart. */
+ * are a pitch apart. `wanted` may be NULL. */
 INLINE void multiply_part(const float *a, int down, int along, const float *b, count b_pitch, float *c, count c_pitch,
-                          count depth, int vectors, int adds) {
+                          count depth, int vectors, int adds, const wishes *wanted, count place) {
     floats sums[ROWS][VECTORS];
     for (int row = 0; row < ROWS; row++)
         for (int at = 0; at < vectors; at++)
             sums[row][at] = adds ? load(c + row * c_pitch + at * LANES, LANES) : (floats){0};
 #pragma GCC unroll 4 /* a third faster where another thread shares the core, as on most rented machines */
-    for (const float *end = b + depth * b_pitch; b != end; a += along, b += b_pitch) {
+    for (count term = 0; term < depth; term++, a += along, b += b_pitch) {
+        if (wanted) __builtin_prefetch(wanted->lines[term] + place);
         for (int row = 0; row < ROWS; row++)
             for (int at = 0; at < vectors; at++) sums[row][at] += a[row * down] * load(b + at * LANES, LANES);
         __asm__ volatile("" ::: "memory"); /* or GCC loads for all four turns at once, and runs out of registers */
     }
+    for (count term = depth; wanted && term < wanted->size; term++) __builtin_prefetch(wanted->lines[term] + place);
     for (int row = 0; row < ROWS; row++)
         for (int at = 0; at < vectors; at++) store(c + row * c_pitch + at * LANES, sums[row][at], LANES);
 }
 
 INLINE void multiply_rows(const float *a, int down, int along, const float *b, count b_pitch, float *c, count c_pitch,
-                          count depth, count columns, int adds) {
+                          count depth, count columns, int adds, const wishes *wanted, count place) {
     count left = round_up(columns, LANES) / LANES;
-    for (; left >= VECTORS; left -= VECTORS, b += SLICE, c += SLICE)
-        multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, VECTORS, adds);
-    if (VECTORS > 3 && left == 3) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, VECTORS - 1, adds);
-    else if (left == 2) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, 2, adds);
-    else if (left == 1) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, 1, adds);
+    for (; left >= VECTORS; left -= VECTORS, b += SLICE, c += SLICE, place += SLICE)
+        multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, VECTORS, adds, wanted, place);
+    if (VECTORS > 3 && left == 3)
+        multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, VECTORS - 1, adds, wanted, place);
+    else if (left == 2) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, 2, adds, wanted, place);
+    else if (left == 1) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, 1, adds, wanted, place);
 }
 
 /* For matrices whose product is symmetric, as that of polynomials of one symmetric matrix is. */
 static void multiply_symmetric(const float *a, const float *b, float *c, count width) {
     for (count row = 0; row < round_up(width, LANES); row += ROWS)
-        multiply_rows(a + row * SIDE, SIDE, 1, b, SIDE, c + row * SIDE, SIDE, width, row + ROWS, 0);
+        multiply_rows(a + row * SIDE, SIDE, 1, b, SIDE, c + row * SIDE, SIDE, width, row + ROWS, 0, NULL, 0);
     mirror(c, width);
 }
 
@@ -351,96 +479,67 @@ typedef struct {
     count start, stride, length, width, tiles, is_tall;
 } tiling;
 
-/* Some blocks that lie side by side, each `wide` columns wide. They are read in the order of their memory, while the
- * products of those before are computed. `row` and `column` say how far that is. */
+/* The part of a tile that fits into a block. It begins `at` lines into the tile, and at `start` in the arrays. */
 typedef struct {
-    const float *delta, *earlier;
-    count stride, rows, columns, wide;
-    block *blocks;
-    count row, column, index;
-    floats product, squares; /* of the earlier deltas with the delta, and with themselves */
-} panel;
+    count tile, at, start, rows, columns;
+} patch;
 
-INLINE void read_piece(panel *next, count size) {
-    count at = next->row * next->stride + next->column;
-    const float *delta = next->delta + at, *earlier = next->earlier + at;
-    count ahead = TURNS_AHEAD + (next->column + TURNS_AHEAD < next->columns ? 0 : next->stride - next->columns);
-    float *target = next->blocks[next->index] + next->row * SIDE;
+INLINE patch find_patch(tiling of, count tile, count at) {
+    count length = least(of.length - at, SIDE);
+    if (of.is_tall) return (patch){tile, at, of.start + at * of.stride + tile * of.width, length, of.width};
+    return (patch){tile, at, of.start + tile * of.width * of.stride + at, of.width, length};
+}
+
+/* Patches follow each other in the order of their memory, but at most BLOCKS tiles are unfinished. */
+INLINE patch find_next_patch(tiling of, patch now) {
+    count first = of.is_tall ? now.tile / BLOCKS * BLOCKS : now.tile;
+    count end = of.is_tall ? least(first + BLOCKS, of.tiles) : first + 1;
+    if (now.tile + 1 < end) return find_patch(of, now.tile + 1, now.at);
+    return now.at + SIDE < of.length ? find_patch(of, first, now.at + SIDE) : find_patch(of, end, 0);
+}
+
+/* Copies a patch of the delta into a block. Adds the products of the earlier deltas with it, and with themselves. */
+INLINE void measure_patch(const float *delta, const float *earlier, count stride, count rows, count columns,
+                          float *target, double *totals) {
     floats product = {0}, squares = {0};
-    for (at = ahead; at < ahead + size; at += LINE) __builtin_prefetch(delta + at), __builtin_prefetch(earlier + at);
-    for (at = 0; at < size; at += LANES) {
-        floats own = load(delta + at, size - at), old = load(earlier + at, size - at);
-        product += old * own, squares += old * old;
-        store(target + at, own, LANES);
-    }
-    next->product += product, next->squares += squares, next->index++;
-    if ((next->column += size) == next->columns) next->row++, next->column = next->index = 0;
-}
-
-/* Reads about TURN values, if any are left. */
-static void read_on(panel *next) {
-    for (int pieces = TURN / SIDE; pieces-- && next->row < next->rows;) {
-        count size = least(next->columns - next->column, next->wide);
-        if (size == SIDE) read_piece(next, SIDE);
-        else read_piece(next, size);
-    }
-}
-
-/* Adds the lower half of the inner products of a block's columns. */
-static void add_gram(const float *lines, count length, count width, float *gram, panel *next) {
-    for (count row = 0; row < width; row += ROWS)
-        for (count at = 0; at < row + ROWS; at += SLICE) {
-            count columns = least(row + ROWS - at, SLICE);
-            multiply_rows(lines + row, 1, SIDE, lines + at, SIDE, gram + row * SIDE + at, SIDE, length, columns, 1);
-            for (count turn = 0; turn < columns; turn += LINE) read_on(next);
+    for (count row = 0; row < rows; row++, delta += stride, earlier += stride, target += SIDE) {
+        floats row_product = {0}, row_squares = {0};
+        for (count at = 0; at < columns; at += LANES) {
+            floats own = load(delta + at, columns - at), old = load(earlier + at, columns - at);
+            row_product += old * own, row_squares += old * old;
+            store(target + at, own, LANES);
         }
-}
-
-/* Adds the products of each block of a panel to its tile's sums, and reads the next panel meanwhile. */
-static void add_panel(panel ready, count width, int is_tall, block *sums, panel *next) {
-    block lines;
-    count padded = round_up(width, LANES);
-    for (count index = 0, at = 0; at < ready.columns; index++, at += ready.wide) {
-        float *values = ready.blocks[index];
-        if (is_tall) {
-            add_gram(values, ready.rows, width, sums[index], next);
-            continue;
-        }
-        count columns = least(ready.columns - at, SIDE);
-        memset(values + width * SIDE, 0, 4 * SIDE * (padded - width));
-        transpose(values, padded, columns, lines);
-        add_gram(lines, columns, width, sums[0], next);
+        product += row_product, squares += row_squares;
     }
-}
-
-/* Returns the panel that begins so far into a tile. A tall one also has blocks of the tiles that follow. */
-static panel find_panel(const float *delta, const float *earlier, tiling of, count tile, count at, block *blocks) {
-    count start = of.start + (of.is_tall ? at * of.stride + tile * of.width : tile * of.width * of.stride + at);
-    panel found = {.delta = delta + start, .earlier = earlier + start, .stride = of.stride, .blocks = blocks};
-    found.rows = of.is_tall ? least(of.length - at, SIDE) : of.width;
-    found.columns = of.is_tall ? least(of.tiles - tile, BLOCKS) * of.width : least(of.length - at, BLOCKS * SIDE);
-    found.wide = of.is_tall ? of.width : SIDE;
-    return found;
+    totals[0] += add_lanes(product), totals[1] += add_lanes(squares);
 }
 
 static void measure_tiles(const float *delta, const float *earlier, tiling of, float *grams, double *totals) {
-    block blocks[2][BLOCKS], sums[BLOCKS];
-    count length = of.length, width = of.width, tiles = of.tiles, is_tall = of.is_tall;
-    count together = is_tall ? BLOCKS : 1, along = is_tall ? SIDE : BLOCKS * SIDE, turn = 0;
-    panel next = find_panel(delta, earlier, of, 0, 0, blocks[turn]);
-    for (count tile = 0; tile < tiles; tile += together) {
-        count some = least(tiles - tile, together);
-        for (count index = 0; index < some; index++) memset(sums[index], 0, 4 * SIDE * round_up(width, LANES));
-        for (count at = 0; at < length; at += along) {
-            while (next.row < next.rows) read_on(&next);
-            totals[0] += add_lanes(next.product), totals[1] += add_lanes(next.squares);
-            panel ready = next;
-            if (at + along < length) next = find_panel(delta, earlier, of, tile, at + along, blocks[turn ^= 1]);
-            else if (tile + some < tiles) next = find_panel(delta, earlier, of, tile + some, 0, blocks[turn ^= 1]);
-            add_panel(ready, width, is_tall, sums, &next);
+    block values, turned, sums[BLOCKS];
+    count width = of.width, padded = round_up(width, LANES);
+    wishes wanted;
+    patch now = find_patch(of, 0, 0);
+    list_wishes((const float *[]){delta, earlier}, 2, of.stride, now.columns, SIDE, &wanted);
+    for (patch next; now.tile < of.tiles; now = next) {
+        next = find_next_patch(of, now);
+        const float *own = delta + now.start, *old = earlier + now.start;
+        if (now.columns == SIDE) measure_patch(own, old, of.stride, now.rows, SIDE, values, totals);
+        else measure_patch(own, old, of.stride, now.rows, now.columns, values, totals);
+        if (!of.is_tall) {
+            memset(values + width * SIDE, 0, 4 * SIDE * (padded - width));
+            transpose(values, padded, now.columns, turned);
         }
-        for (count index = 0; index < some; index++, grams += width * width)
-            mirror(sums[index], width), write_block(sums[index], width, width, grams, width);
+
+        /* Add the lower half of the inner products of the tile's lines. */
+        const float *lines = of.is_tall ? values : turned;
+        float *gram = sums[now.tile % BLOCKS];
+        if (now.at == 0) memset(gram, 0, 4 * SIDE * padded);
+        for (count row = 0, length = least(of.length - now.at, SIDE); row < width; row += ROWS)
+            multiply_rows(lines + row, 1, SIDE, lines, SIDE, gram + row * SIDE, SIDE, length, row + ROWS, 1, &wanted,
+                          next.start + row * of.stride);
+        if (now.at + SIDE < of.length) continue;
+        mirror(gram, width);
+        write_block(gram, width, width, grams + now.tile * width * width, width);
     }
 }
 
@@ -505,6 +604,7 @@ static void measure_vector(const float *delta, const float *earlier, count size,
         floats squares = {0}, product = {0}, earlier_squares = {0};
         for (count at = start; at < least(start + PANEL, size); at += LANES) {
             floats own = load(delta + at, size - at), old = load(earlier + at, size - at);
+            ask_for(delta + AHEAD, at), ask_for(earlier + AHEAD, at);
             squares += own * own, product += old * own, earlier_squares += old * old;
         }
         totals[0] += add_lanes(squares), totals[2] += add_lanes(product), totals[3] += add_lanes(earlier_squares);
@@ -535,35 +635,28 @@ typedef struct {
     float white, delta, earlier, momentum, kept_size;
 } shares;
 
-/* Results that fill whole cache lines are streamed, so that the processor needn't first read what they replace. */
-INLINE int is_streamed(arrays all, count start, count size) {
-    uintptr_t borders = (uintptr_t)(all.new_earlier + start) | (uintptr_t)(all.new_parameters + start) | 4 * size;
-    return CAN_STREAM && borders % (4 * LINE) == 0;
-}
-
-/* Returns how many values come before the first whole cache line. Once they are done, the others can be streamed. */
-INLINE count measure_head(const float *values) { return CAN_STREAM ? -(uintptr_t)values % (4 * LINE) / 4 : 0; }
-
-INLINE void step_values(arrays all, count start, count size, const float *white, shares of, int streams) {
+INLINE void step_values(arrays all, count start, count size, const float *white, shares of) {
     for (count column = 0; column < size; column += LANES) {
-        count at = start + column, left = streams ? LANES : size - column;
+        count at = start + column, left = size - column;
         floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
         floats old = load(all.parameters + at, left), even = load(white + column, left);
         floats change = multiply_add(even, of.white, multiply_add(earlier, of.earlier, delta * of.delta));
         words may_change = (words)(old > of.kept_size) | (words)(old < -of.kept_size) | (words)(delta != 0.0f);
-        floats momentum = multiply_add(earlier, of.momentum, even);
-        floats stepped = old - (floats)((words)change & may_change);
-        if (streams) STREAM(all.new_earlier + at, momentum), STREAM(all.new_parameters + at, stepped);
-        else store(all.new_earlier + at, momentum, left), store(all.new_parameters + at, stepped, left);
+        store(all.new_earlier + at, multiply_add(earlier, of.momentum, even), left);
+        store(all.new_parameters + at, old - (floats)((words)change & may_change), left);
     }
 }
 
 static void step_vector(arrays all, shares of, count start, count size) {
-    count head = least(measure_head(all.new_parameters + start), size), lines = (size - head) & -LINE;
-    count middle = start + head, tail = middle + lines;
-    step_values(all, start, head, all.delta + start, of, 0);
-    step_values(all, middle, lines, all.delta + middle, of, is_streamed(all, middle, lines));
-    step_values(all, tail, size - head - lines, all.delta + tail, of, 0);
+    count lines = size / LINE * LINE;
+    for (count at = start; at < start + lines; at += LINE) {
+        count later = at + LEAD;
+        __builtin_prefetch(all.delta + later), __builtin_prefetch(all.earlier + later);
+        __builtin_prefetch(all.parameters + later);
+        __builtin_prefetch(all.new_earlier + later), __builtin_prefetch(all.new_parameters + later);
+        step_values(all, at, LINE, all.delta + at, of);
+    }
+    step_values(all, start + lines, size - lines, all.delta + start + lines, of);
 }
 
 /* Products wait for the processor, and steps for memory. So both take turns: while a strip of rows is whitened, the
@@ -573,44 +666,29 @@ typedef struct {
     shares of;
     const float *white;
     count start, column, rows, columns;
-    count due;           /* values that were whitened since the last turn */
     count stride, pitch; /* from one row to the next, in the arrays and in `white` */
-    count ahead;         /* from here to a part of the delta that a later product needs */
+    count turn;          /* values that are stepped after each product */
+    wishes wanted;       /* as many values of each array */
 } backlog;
 
-/* Steps so many values of the first row that is left. */
-INLINE void step_backlog(backlog *rest, count size, int streams) {
-    step_values(rest->all, rest->start + rest->column, size, rest->white + rest->column, rest->of, streams);
-    if ((rest->column += size) == rest->columns)
-        rest->rows--, rest->column = 0, rest->start += rest->stride, rest->white += rest->pitch;
+/* Returns the place of the values that will be stepped a little later. */
+INLINE count find_lead(const backlog *rest) {
+    count column = rest->column + LEAD;
+    return rest->start + column + (column < rest->columns ? 0 : rest->stride - rest->columns);
 }
 
-INLINE void prefetch_backlog(const backlog *rest, count size, int streams) {
-    const arrays *all = &rest->all;
-    count at = rest->start + rest->column, is_near_end = rest->column + TURNS_AHEAD >= rest->columns;
-    count next = at + TURNS_AHEAD + (is_near_end ? rest->stride - rest->columns : 0);
-    for (count line = 0; line < size; line += LINE) {
-        __builtin_prefetch(all->parameters + next + line), __builtin_prefetch(all->earlier + next + line);
-        __builtin_prefetch(all->delta + next + line), __builtin_prefetch(all->delta + at + rest->ahead + line, 0, 2);
-        if (streams) continue;
-        __builtin_prefetch(all->new_earlier + next + line), __builtin_prefetch(all->new_parameters + next + line);
-    }
-}
-
-/* Steps about TURN values, or the rest of a row, and asks memory for those that follow. */
+/* Steps the values of one turn, or the rest of a row. */
 static void catch_up(backlog *rest) {
     if (!rest->rows) return;
-    count at = rest->start + rest->column, left = rest->columns - rest->column;
-    if (left >= TURN + LINE && is_streamed(rest->all, at, TURN)) {
-        prefetch_backlog(rest, TURN, 1), step_backlog(rest, TURN, 1);
-        return;
-    }
-    count head = least(measure_head(rest->all.new_parameters + at), left), lines = least(left - head, TURN) & -LINE;
-    int streams = is_streamed(rest->all, at + head, lines);
-    prefetch_backlog(rest, head + lines, streams);
-    if (head) step_backlog(rest, head, 0);
-    if (lines) step_backlog(rest, lines, streams);
-    if ((left -= head + lines) && left < LINE) step_backlog(rest, left, 0);
+    count size = least(rest->columns - rest->column, rest->turn), whole = size / LANES * LANES;
+    count start = rest->start + rest->column;
+    const float *white = rest->white + rest->column;
+    arrays all = rest->all;
+    shares of = rest->of;
+    for (count at = 0; at < whole; at += LANES) step_values(all, start + at, LANES, white + at, of);
+    step_values(all, start + whole, size - whole, white + whole, of);
+    if ((rest->column += size) == rest->columns)
+        rest->rows--, rest->column = 0, rest->start += rest->stride, rest->white += rest->pitch;
 }
 
 /* Finishes the backlog, and makes a strip that was just whitened the next one. */
@@ -636,8 +714,9 @@ static void whiten_strip(const float *left, const float *slices, count rows, cou
                          count pitch, backlog *rest) {
     for (count at = 0; at < columns; at += SLICE, slices += SLICE * depth)
         for (count row = 0, some = least(columns - at, SLICE); row < rows; row += ROWS) {
-            multiply_rows(left + row * SIDE, SIDE, 1, slices, SLICE, white + row * pitch + at, pitch, depth, some, 0);
-            if ((rest->due += ROWS * some) >= TURN) rest->due -= TURN, catch_up(rest);
+            multiply_rows(left + row * SIDE, SIDE, 1, slices, SLICE, white + row * pitch + at, pitch, depth, some, 0,
+                          &rest->wanted, find_lead(rest));
+            catch_up(rest);
         }
 }
 
@@ -691,7 +770,12 @@ static void step_tiles(arrays all, shares of, tiling band, const float *roots) {
     workspace space;
     space.turn = 0;
     backlog rest = {.all = all, .of = of, .stride = band.stride};
-    rest.ahead = band.is_tall ? 2 * STRIP_ROWS * band.stride : PANEL;
+    count ahead = band.is_tall ? 2 * STRIP_ROWS * band.stride : PANEL; /* to a part that a later product needs */
+    count columns = least(round_up(band.is_tall ? band.width : band.length, LINE), SLICE);
+    const float *needed[] = {all.parameters, all.earlier, all.new_earlier, all.new_parameters, all.delta,
+                             all.delta + ahead};
+    rest.turn = ROWS * columns;
+    list_wishes(needed, MAX_WISHED_ARRAYS, columns, columns, band.width, &rest.wanted); /* rows without gaps */
     (band.is_tall ? step_tall : step_wide)(band, roots, &space, &rest);
     replace_backlog(&rest, NULL, 0, 0, 0, 0);
 }
@@ -700,7 +784,6 @@ void step_bands(const arrays *all, const tiling *bands, count left, const float 
     for (; left--; roots += bands->tiles * bands->width * bands->width, bands++, of++)
         if (bands->width == 1) step_vector(*all, *of, bands->start, bands->length);
         else step_tiles(*all, *of, *bands, roots);
-    FINISH_STREAMS();
 }
 
 /* -- models in bf16: these loops are simple enough for the compiler to vectorize ------------------------------- */

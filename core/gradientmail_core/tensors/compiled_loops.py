@@ -20,9 +20,10 @@ Floats: TypeAlias = NDArray[np.float32]
 SOURCE: Final = Path(__file__).with_suffix(".c")
 INSTRUCTION_SETS: Final = ("avx512", "avx2", "arm64")
 """From fast to slow."""
-# Both as in the C source.
+# All as in the C source.
 GROUP = 256
 MAX_WIDTH = 64
+CACHE_LINE = 64
 
 _TYPES: Final = {"*": ctypes.c_void_p, "n": ctypes.c_ssize_t, "i": ctypes.c_int, "f": ctypes.c_float}
 # The arguments of each C function, with a letter of _TYPES for each.
@@ -33,11 +34,12 @@ _ARGUMENTS: Final = {
     "subtract_in_bf16": "**n",
     "encode_int2": "*n**fff",
     "decode_int2": "**n*",
-    "encode_difference": "***fn****fff",
-    "add_int2": "***nn**",
+    "encode_difference": "**i*fn****fff",
+    "add_int2": "***nn***n*",
     "add_squares": "*nn*",
     "sum_int2_squares": "**n*",
-    "sum_table": "*nn*",
+    "subtract": "***n",
+    "sum_tables": "*nnn*",
     "measure_bands": "***n*nff**",
     "step_bands": "**n**",
 }
@@ -155,7 +157,7 @@ def decode_int2(packed: NDArray[np.uint8], scales: NDArray[np.uint8], rows: Floa
 
 
 def encode_difference(
-    operands: tuple[Floats, Floats],
+    operands: tuple[Floats, NDArray[Any]],
     earlier: NDArray[Any] | None,
     decay: float,
     results: tuple[NDArray[np.uint8], NDArray[np.uint8], NDArray[Any]],
@@ -165,10 +167,10 @@ def encode_difference(
     """Encode ``a - b + decay * earlier`` in INT2 in one pass, and keep the rounding error for error feedback.
 
     Args:
-        operands: ``a`` and ``b``.
+        operands: ``a`` and ``b``. If ``b`` holds the bit patterns of bfloat16, ``a`` is first rounded to that format.
         earlier: The rounding error of the encoding before, in bfloat16; None for zeros.
         results: The arrays for the scales, for the codes, and for the new rounding error in bfloat16.
-        sums: If given, gets ``b`` plus the decoded values. It may be ``a``.
+        sums: If given, gets ``b`` plus the decoded values. It may be ``a``. ``b`` must be in fp32 for this.
         limits: The ``border_share`` and both ``safe_sums`` of :func:`encode_int2`.
 
     Returns:
@@ -178,20 +180,39 @@ def encode_difference(
     a, b = operands
     scales, packed, residual = results
     size = a.size
-    has_operands = _is_input(a, 4 * size) and _is_input(b, 4 * size)
+    is_bf16 = b.dtype == np.uint16 and sums is None
+    has_operands = _is_input(a, 4 * size) and _is_input(b, (2 if is_bf16 else 4) * size)
     has_inputs = has_operands and (earlier is None or _is_input(earlier, 2 * size))
     has_parts = _is_output(scales, size // GROUP * 4) and _is_output(packed, size // 4)
     has_outputs = has_parts and _is_output(residual, 2 * size) and (sums is None or _is_output(sums, 4 * size))
     if not (LIBRARY and size % GROUP == 0 and has_inputs and has_outputs):
         return 0
 
-    inputs = _address(a), _address(b), None if earlier is None else _address(earlier), decay, size // GROUP
+    inputs = _address(a), _address(b), is_bf16, None if earlier is None else _address(earlier), decay, size // GROUP
     outputs = *map(_address, results), None if sums is None else _address(sums)
     return GROUP * int(LIBRARY.encode_difference(*inputs, *outputs, *limits))
 
 
+class RowSquares(NamedTuple):
+    """A request for the sums of squares of some parts of an array, which a loop fills in while it writes the array.
+
+    Each part is seen as rows of 2048 values, as in ``algorithms/reduction.py``. Only its whole rows count.
+
+    Attributes:
+        places: The parts, in order and without overlaps.
+        totals: Gets the sum of each.
+    """
+
+    places: Sequence[slice]
+    totals: NDArray[np.float64]
+
+
 def add_int2(
-    terms: Sequence[Sequence[NDArray[np.uint8]]], factors: Sequence[float], base: Floats | None, sums: Floats
+    terms: Sequence[Sequence[NDArray[np.uint8]]],
+    factors: Sequence[float],
+    base: Floats | None,
+    sums: Floats,
+    squares: RowSquares | None = None,
 ) -> bool:
     """Write ``base`` plus a weighted sum of INT2-encoded arrays to ``sums``, decoding them on the way.
 
@@ -199,6 +220,7 @@ def add_int2(
         terms: The scales and the codes of each array.
         factors: The weight of each array.
         base: None counts as zeros.
+        squares: If given, the squares of ``sums`` are added up on the way.
 
     Returns:
         False if the compiled loop is missing or can't take these arrays, or if a scale is negative or not finite. A
@@ -212,12 +234,18 @@ def add_int2(
         return False
     if base is not None and not _is_input(base, 4 * size):
         return False
+    places, totals = squares or ((), np.empty(0))
+    borders = [border for place in places for border in (place.start, place.stop)]
+    is_ordered = [0, *borders, size] == sorted([0, *borders, size])
+    if not (is_ordered and _is_output(totals, 8 * len(places)) and totals.flags.aligned):
+        return False
 
     c_scales = (ctypes.c_void_p * count)(*(_address(scales) for scales, _ in terms))
     c_packed = (ctypes.c_void_p * count)(*(_address(packed) for _, packed in terms))
     c_factors = (ctypes.c_float * count)(*factors)
-    base_address = None if base is None else _address(base)
-    return bool(LIBRARY.add_int2(c_packed, c_scales, c_factors, count, size // GROUP, base_address, _address(sums)))
+    inputs = c_packed, c_scales, c_factors, count, size // GROUP, None if base is None else _address(base)
+    segments = (ctypes.c_ssize_t * len(borders))(*borders), len(places), _address(totals)
+    return bool(LIBRARY.add_int2(*inputs, _address(sums), *segments))
 
 
 def add_squares(values: Floats, sums: Floats) -> bool:
@@ -249,17 +277,31 @@ def sum_int2_squares(packed: NDArray[np.uint8], scales: NDArray[np.uint8], sums:
     return True
 
 
-def sum_table(table: NDArray[np.uint64], sums: NDArray[np.uint64]) -> bool:
-    """Write to ``sums`` the sum of each row of a table, and then that of each column. Sums wrap around at 2^64.
+def subtract(a: Floats, b: Floats, out: Floats) -> bool:
+    """Write ``a - b`` to ``out``, which may be one of them.
 
     Returns False, and does nothing, if the compiled loop is missing or can't take these arrays.
     """
-    if not (
-        LIBRARY and _is_input(table, 8 * table.size) and _is_output(sums, 8 * sum(table.shape)) and sums.flags.aligned
-    ):
+    size = out.size
+    if not (LIBRARY and size % GROUP == 0 and a.dtype == b.dtype == out.dtype == np.float32):
         return False
-    rows, columns = table.shape
-    LIBRARY.sum_table(_address(table), rows, columns, _address(sums))
+    if not (_is_input(a, 4 * size) and _is_input(b, 4 * size) and _is_output(out, 4 * size)):
+        return False
+    LIBRARY.subtract(_address(a), _address(b), _address(out), size)
+    return True
+
+
+def sum_tables(tables: NDArray[np.uint64], sums: NDArray[np.uint64]) -> bool:
+    """Write to ``sums``, for each table, the sum of each row and then that of each column. Sums wrap around at 2^64.
+
+    Returns False, and does nothing, if the compiled loop is missing or can't take these arrays.
+    """
+    count, rows, columns = tables.shape
+    if not (LIBRARY and _is_input(tables, 8 * tables.size) and 8 * columns % CACHE_LINE == 0):
+        return False
+    if not (_is_output(sums, 8 * count * (rows + columns)) and sums.flags.aligned):
+        return False
+    LIBRARY.sum_tables(_address(tables), count, rows, columns, _address(sums))
     return True
 
 

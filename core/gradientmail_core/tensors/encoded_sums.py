@@ -18,6 +18,7 @@ def add_encoded(
     start: int,
     out: FlatArray,
     base: FlatArray | None = None,
+    squares: compiled_loops.RowSquares | None = None,
 ) -> bool:
     """Try to write a weighted sum of INT2-encoded fragments to ``out`` with a compiled loop.
 
@@ -28,6 +29,8 @@ def add_encoded(
         factors: The weight of each fragment.
         start: The fragments' first element to sum. The length is that of ``out``.
         base: An array like ``out`` to which the terms are added; None for zeros.
+        squares: If given, the squares of ``out`` are added up on the way. That isn't possible with buffers, or with a
+            shorter last group.
 
     Returns:
         False if no compiled loop can compute the sum. ``out`` may have changed then, so it must not be ``base``.
@@ -39,14 +42,14 @@ def add_encoded(
     if any(fragment.codec != codec for fragment in encoded[1:]):
         return False
     inner_codec = codec.codec if isinstance(codec, ExactBuffers) else codec
-    if inner_codec is not INT2:
+    if inner_codec is not INT2 or (squares is not None and (codec is not INT2 or out.size % INT2.group)):
         return False
 
     # The compiled loop adds the whole groups. The last two parts are the scales and the codes.
     stop = start + out.size
     whole = out.size // INT2.group * INT2.group
     terms = [view_span(INT2, fragment.parts[-2:], start, start + whole) for fragment in encoded]
-    if not compiled_loops.add_int2(terms, factors, None if base is None else base[:whole], out[:whole]):
+    if not compiled_loops.add_int2(terms, factors, None if base is None else base[:whole], out[:whole], squares):
         return False
 
     def add(place: slice, arrays: Sequence[FlatArray]) -> None:

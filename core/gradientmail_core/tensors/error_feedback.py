@@ -17,6 +17,7 @@ The residual is reset to zero when it no longer fits:
 
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal, TypeAlias
 
 import numpy as np
@@ -29,7 +30,7 @@ from gradientmail_core.tensors.codec_integer import BORDER_SHARE, INT2, SAFE_SUM
 from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment
 from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tensors.model_formats import widen
+from gradientmail_core.tensors.model_formats import ModelArray, widen
 from gradientmail_core.utils import large_arrays
 
 ResidualDtype: TypeAlias = Literal["F32", "BF16"]
@@ -128,7 +129,7 @@ class FeedbackEncoder:
     decay: float = 1.0
 
     def encode(
-        self, size: int, compute: ComputeValues, operands: tuple[FlatArray, FlatArray] | None = None
+        self, size: int, compute: ComputeValues, operands: tuple[FlatArray, ModelArray] | None = None
     ) -> InMemoryFragment:
         """Encode a fragment's values plus the earlier error, and write the new error to ``residual``.
 
@@ -138,25 +139,24 @@ class FeedbackEncoder:
             size: The number of values.
             compute: ``compute(start, out)`` fills an array with the values from element ``start`` on.
             operands: ``(a, b)`` if the values are ``a - b``. A compiled loop then replaces ``compute`` where it can.
+                If ``b`` is in bfloat16, ``a`` counts as rounded to that format.
         """
         parts = [large_arrays.empty_bytes(part.nbytes) for part in self.codec.parts(size)]
 
         def compute_span(start: int, stop: int) -> None:
-            if operands is not None:
-                start = self.encode_difference(start, stop, operands, parts)
-            if start < stop:
-                values = scratch("computed", stop - start, np.float32)
-                compute(start, values)
-                self.encode_span(start, values, parts)
+            values = scratch("computed", stop - start, np.float32)
+            compute(start, values)
+            self.encode_span(start, values, parts)
 
-        for_spans(size, compute_span)
+        shortcut = None if operands is None else partial(self.encode_difference, operands=operands, parts=parts)
+        for_spans(size, compute_span, shortcut)
         return InMemoryFragment(self.codec, parts)
 
     def encode_difference(
         self,
         start: int,
         stop: int,
-        operands: tuple[FlatArray, FlatArray],
+        operands: tuple[FlatArray, ModelArray],
         parts: Sequence[Uint8Array],
         sums: FlatArray | None = None,
     ) -> int:

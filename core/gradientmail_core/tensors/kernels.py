@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.tensors import compiled_loops
+from gradientmail_core.tensors.compiled_loops import CACHE_LINE
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.utils.arithmetic import ceil_div
 from gradientmail_core.utils.user_text import read_variable
@@ -39,6 +40,11 @@ That is faster than blocks although it exceeds a core's cache: the CPU can prefe
 often for the interpreter lock.
 """
 
+MAX_RUN_SPANS = 16
+"""The most spans that a compiled loop gets at once. A call for each span would take a fifth longer."""
+RUNS_PER_THREAD = 4
+"""Shorter runs of spans are chosen if a thread would get fewer, so that all threads finish at about the same time."""
+
 MAX_PRODUCT = 64**3
 MAX_DOT = 8192
 """The most multiplications in a product of matrices, and of vectors. For more, OpenBLAS starts threads of its own.
@@ -46,7 +52,6 @@ MAX_DOT = 8192
 They would slow down the training. Limiting them instead would also limit the trainer, if it uses the same BLAS.
 """
 
-CACHE_LINE = 64  # scratch arrays start at a cache line, because vector instructions that span two are slower
 CHECKSUM_COLUMNS = 512  # part of the stored format
 MAX_THREADS = 8
 # Up to a million elements, waking other threads takes longer than the work.
@@ -158,10 +163,29 @@ def for_blocks(size: int, work: Callable[[int, int], object]) -> None:
     for_each(count, lambda index: work(index * BLOCK, min((index + 1) * BLOCK, size)), INLINE_BLOCKS)
 
 
-def for_spans(size: int, work: Callable[[int, int], None]) -> None:
-    """Call ``work(start, stop)`` for each range of :data:`SPAN` elements up to ``size``, on several threads."""
-    count = ceil_div(size, SPAN)
-    for_each(count, lambda index: work(index * SPAN, min((index + 1) * SPAN, size)), INLINE_SPANS)
+def for_spans(size: int, work: Callable[[int, int], object], shortcut: Callable[[int, int], int] | None = None) -> None:
+    """Call ``work(start, stop)`` for each range of :data:`SPAN` elements up to ``size``, on several threads.
+
+    Args:
+        shortcut: ``shortcut(start, stop)`` does the work for as much of several spans as it can, and returns where it
+            has stopped. ``work`` then gets only the rest of that span. Its results must not depend on how many spans it
+            gets at once, because that depends on the number of threads.
+    """
+    spans = ceil_div(size, SPAN)
+    run_spans = min(max(spans // (RUNS_PER_THREAD * thread_count()), 1), MAX_RUN_SPANS) if shortcut else 1
+
+    def work_through_run(index: int) -> None:
+        start = index * run_spans * SPAN
+        end = min(start + run_spans * SPAN, size)
+        while start < end:
+            if shortcut is not None:
+                start = shortcut(start, end)
+            stop = min((start // SPAN + 1) * SPAN, end)
+            if start < stop:
+                work(start, stop)
+            start = stop
+
+    for_each(ceil_div(spans, run_spans), work_through_run, INLINE_SPANS if run_spans == 1 else 1)
 
 
 def sum_blocks(size: int, work: Callable[[int, int], float]) -> float:
@@ -197,15 +221,21 @@ def scratch(name: str, count: int, dtype: type[S]) -> NDArray[S]:
     needed = count * np.dtype(dtype).itemsize
     buffer = _thread.buffers.get(name)
     if buffer is None or buffer.nbytes < needed:
+        # It starts at a cache line, because vector instructions that span two are slower.
         memory = np.empty(needed + CACHE_LINE, np.uint8)
-        buffer = memory[-memory.ctypes.data % CACHE_LINE :]  # from the first start of a cache line
+        buffer = memory[-memory.ctypes.data % CACHE_LINE :]
         _thread.buffers[name] = buffer
     return buffer[:needed].view(dtype)
 
 
 def subtract(a: FlatArray, b: FlatArray, out: FlatArray) -> None:
     """Compute ``out = a - b``; ``out`` may be ``a`` or ``b``."""
-    for_blocks(out.size, lambda i, j: np.subtract(a[i:j], b[i:j], out=out[i:j]))
+
+    def subtract_groups(start: int, stop: int) -> int:
+        end = stop - stop % compiled_loops.GROUP
+        return end if compiled_loops.subtract(a[start:end], b[start:end], out[start:end]) else start
+
+    for_spans(out.size, lambda i, j: np.subtract(a[i:j], b[i:j], out=out[i:j]), subtract_groups)
 
 
 def add(a: FlatArray, b: FlatArray, out: FlatArray) -> None:
@@ -233,24 +263,33 @@ def is_finite(values: FlatArray) -> bool:
     return not has_non_finite
 
 
-def checksum(values: FlatArray) -> str:
-    """Return a checksum of an fp32 array as 64 hex digits, in a tenth of the time of its sha256.
+def checksum(values: FlatArray | NDArray[np.uint8]) -> str:
+    """Return a checksum of an array's bytes as 64 hex digits, in a tenth of the time of their sha256.
 
     It depends on every bit, but finds only accidents, not forgeries. Each span is seen as a table, and the sums of its
     rows and columns are hashed.
     """
-    digests = [b""] * ceil_div(values.size, SPAN)
+    data = values.view(np.uint8)
+    size = ceil_div(data.size, 4)  # in fp32 values
+    digests = [b""] * ceil_div(size, SPAN)
 
-    def hash_span(start: int, stop: int) -> None:
-        # A cell of the table holds two values. Those after the last whole row are hashed as they are.
-        whole = stop - (stop - start) % (2 * CHECKSUM_COLUMNS)
-        table = values[start:whole].view(np.uint64).reshape(-1, CHECKSUM_COLUMNS)
-        sums = np.empty(sum(table.shape), np.uint64)
-        if not compiled_loops.sum_table(table, sums):
-            sums = np.concatenate([np.einsum("ij->i", table), np.add.reduce(table, axis=0)])
-        digests[start // SPAN] = hashlib.sha256(sums.tobytes() + values[whole:stop].tobytes()).digest()
+    def hash_spans(start: int, spans: NDArray[np.uint8]) -> None:
+        # A cell of a table has eight bytes. Those after the last whole row are hashed as they are.
+        rows = spans.shape[1] // (8 * CHECKSUM_COLUMNS)
+        whole = rows * 8 * CHECKSUM_COLUMNS
+        tables = spans[:, :whole].view(np.uint64).reshape(len(spans), rows, CHECKSUM_COLUMNS)
+        sums = np.empty((len(spans), rows + CHECKSUM_COLUMNS), np.uint64)
+        if not compiled_loops.sum_tables(tables, sums):
+            sums = np.hstack([np.einsum("tij->ti", tables), np.add.reduce(tables, axis=1)])
+        for index, (span, span_sums) in enumerate(zip(spans, sums, strict=True), start // SPAN):
+            digests[index] = hashlib.sha256(span_sums.tobytes() + span[whole:].tobytes()).digest()
 
-    for_spans(values.size, hash_span)
+    def hash_whole_spans(start: int, stop: int) -> int:
+        end = min(stop, data.size // 4) // SPAN * SPAN
+        hash_spans(start, data[4 * start : 4 * end].reshape(-1, 4 * SPAN))
+        return end
+
+    for_spans(size, lambda start, stop: hash_spans(start, data[np.newaxis, 4 * start : 4 * stop]), hash_whole_spans)
     return hashlib.sha256(b"".join(digests)).hexdigest()
 
 

@@ -35,7 +35,7 @@ from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.batchnorm_buffers import limit_buffer, make_buffer_layout
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codec_float import round_to_bf16
-from gradientmail_core.tensors.kernels import for_blocks, is_finite, scratch
+from gradientmail_core.tensors.kernels import for_blocks, is_finite, scratch, subtract
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.model_formats import (
     AddableModel,
@@ -470,11 +470,11 @@ def subtract_like_model(a: FlatArray, b: ModelArray, spans: tuple[RoundedSpan, .
     ``out`` may be ``b``. The difference of two bf16 numbers is a bf16 number too, unless one is more than twice as
     large as the other or has another sign. Then it is rounded, as deltas are.
     """
+    if not spans and out.dtype == b.dtype == np.float32:
+        subtract(a, b.view(np.float32), out.view(np.float32))
+        return
 
     def subtract_block(start: int, stop: int) -> None:
-        if not spans and out.dtype == b.dtype == np.float32:
-            np.subtract(a[start:stop], b[start:stop], out=out[start:stop])
-            return
         if spans and compiled_loops.approach_in_bf16(a[start:stop], b[start:stop], 1.0, out[start:stop]):
             return
         difference = scratch("left", stop - start, np.float32)
