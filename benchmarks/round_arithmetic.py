@@ -1,13 +1,12 @@
 """Measures each part of a round with two nodes and two bits each way, on the shapes of real models.
 
-    GRADIENTMAIL_THREADS=1 python benchmarks/round_arithmetic.py [--model minilm] [--no-embedding] [--peer PYTHON]
+    GRADIENTMAIL_THREADS=1 python benchmarks/round_arithmetic.py [--model minilm] [--no-embedding] [--secret]
 
 Times are CPU time, the best of the repeats. ``copies`` is the time divided by that of a memory copy of as many fp32
 values. ``MB`` is the most memory that a part needs besides its inputs and results, on all threads together.
 """
 
 import argparse
-import hashlib
 import json
 import math
 import os
@@ -33,6 +32,7 @@ from gradientmail_core.tensors.codecs import F32, Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
 from gradientmail_core.tensors.error_feedback import FeedbackEncoder, Residual, allocate_residual
 from gradientmail_core.tensors.kernels import add, checksum, thread_count
+from gradientmail_core.tensors.payload import Payload, digest_data
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 Shapes = list[tuple[int, ...]]
@@ -72,7 +72,9 @@ class Row:
     megabytes: float
 
 
-def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Callable[[], object]]]:
+def list_parts(
+    layout: FragmentLayout, codec: Codec, has_secret: bool = False
+) -> Iterator[tuple[str, Callable[[], object]]]:
     """Yield the name and a function for each part of a round.
 
     The parts of the node that aggregates come first. The last part is how the other node loads the commit.
@@ -93,8 +95,15 @@ def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Call
         encoder = FeedbackEncoder(codec, residual, allocate_residual(layout.size, "BF16"))
         return encoder.encode(layout.size, partial(subtract_part, parameters, earlier, ()), (parameters, earlier))
 
-    def digest_payloads(*payloads: InMemoryFragment) -> list[bytes]:
-        return [hashlib.sha256(part.data).digest() for payload in payloads for part in payload.parts]
+    data = np.concatenate(deltas[0].parts).data
+    received = Payload({}, (), np.concatenate(deltas[1].parts).data)
+    recorded_digest = digest_data(received.data, is_checksum=not has_secret)
+
+    def compute_digests() -> None:
+        assert received.has_digest(recorded_digest)
+        for _ in ("own snapshot", "change"):
+            digest_data(data, is_checksum=not has_secret)
+        checksum(stepped)
 
     def update_model() -> None:
         subtract_like_model(parameters, stepped, (), out=stepped)
@@ -105,13 +114,12 @@ def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Call
     yield "merge 2 deltas", lambda: settings.merge(shares, layout, delta)
     yield "outer step", lambda: outer.step(parameters, delta, (earlier,), 2, 2, CommittedState(stepped, (momentum,)))
     yield "encode change", lambda: encode_change(codec, parameters, stepped, residual)
-    # Its own snapshot when it is written and when it is checked, the other one, and the change.
-    yield "digests", lambda: (digest_payloads(*deltas, *deltas), checksum(stepped))
+    yield "digests", compute_digests
     yield "update model", update_model
     yield FOLLOWER, lambda: checksum(apply_change(parameters, deltas[0], F32(), stepped))
 
 
-def measure(shapes: Shapes, repeat: int, codec: Codec) -> Iterator[Row]:
+def measure(shapes: Shapes, repeat: int, codec: Codec, has_secret: bool = False) -> Iterator[Row]:
     """Measure all parts for a model that is one fragment."""
     offsets = accumulate(map(math.prod, shapes), initial=0)
     pieces = map(Piece, map(str, range(len(shapes))), shapes, offsets)
@@ -119,7 +127,7 @@ def measure(shapes: Shapes, repeat: int, codec: Codec) -> Iterator[Row]:
         0, tuple(replace(piece, role="embedding") if piece.shape[0] == WORDS else piece for piece in pieces)
     )
     source, target = np.ones((2, layout.size), np.float32)
-    for name, work in list_parts(layout, codec):
+    for name, work in list_parts(layout, codec, has_secret):
         tracemalloc.start()
         work()
         _, peak = tracemalloc.get_traced_memory()
@@ -156,6 +164,7 @@ def main() -> None:
     parser.add_argument("--model", choices=MODELS, default="minilm")
     parser.add_argument("--no-embedding", action="store_true", help="leave out the word embedding")
     parser.add_argument("--codec", type=get_codec, default="INT2", help="of deltas and changes")
+    parser.add_argument("--secret", action="store_true", help="digests as in a run with a secret, or outside a job")
     parser.add_argument("--peer", help="path of a Python in whose environment gradientmail 0.0.2 is installed")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--repeat", type=int, default=3)
@@ -164,7 +173,7 @@ def main() -> None:
     parameters = sum(map(math.prod, shapes))
     rows = []
     print(f"{parameters:,} parameters, {thread_count()} threads\n{'part':16}{'ns':>8}{'copies':>8}{'MB':>8}")
-    for row in measure(shapes, options.repeat, options.codec):
+    for row in measure(shapes, options.repeat, options.codec, options.secret):
         print(f"{row.name:16}{row.ns_per_parameter:8.2f}{row.copy_ratio:8.1f}{row.megabytes:8.1f}", flush=True)
         rows.append(row)
     _print_sum("aggregator", [row for row in rows if row.name != FOLLOWER])

@@ -67,6 +67,7 @@ async def put_section(
     codec: str = "F32",
     uploader: PayloadUploader | None = None,
     compression: Compression | None = None,
+    has_checksum: bool = False,
 ) -> Section:
     """Encode and upload one payload of a commit, and return the :class:`Section` that names it in the record.
 
@@ -80,13 +81,14 @@ async def put_section(
         codec: The name of the number format to store.
         uploader: The node's connection, which measures its speed. By default, a new one is used.
         compression: When to compress with zstd; None for never.
+        has_checksum: Name the data by its checksum instead of its sha256. Only a ``"change"`` may have one.
     """
     uploader = uploader or PayloadUploader()
     wire_format = _find_codec(name, layout, codec)
 
     def encode() -> tuple[Body, bool, str]:
         """Return the bytes to upload, whether they are compressed, and the sha256 of the uncompressed data."""
-        plain, sha256 = encode_section(name, layout, wire_format, values)
+        plain, sha256 = encode_section(name, layout, wire_format, values, has_checksum=has_checksum)
         body = uploader.compress_body(plain, wire_format, compression)
         return body, body is not plain, sha256
 
@@ -112,12 +114,12 @@ def content_digest(name: SectionName, sha256: str) -> str:
 
 
 def encode_section(
-    name: str, layout: FragmentLayout, codec: Codec, values: FlatArray | InMemoryFragment
+    name: str, layout: FragmentLayout, codec: Codec, values: FlatArray | InMemoryFragment, *, has_checksum: bool = False
 ) -> tuple[Body, str]:
     """Encode a fragment's values as a safetensors file whose metadata has the section's ``name``.
 
     Returns:
-        The file's bytes, and the sha256 of its data without the header.
+        The file's bytes, and the digest of its data without the header: the sha256, unless it ``has_checksum``.
     """
     digests: list[str] = []
 
@@ -125,7 +127,7 @@ def encode_section(
         digests.append(sha256)
         return {"section": name}
 
-    body = encode_payload(layout, codec, values, make_metadata)
+    body = encode_payload(layout, codec, values, make_metadata, has_checksum=has_checksum)
     return body, digests[-1]
 
 
@@ -168,6 +170,7 @@ def parse_section(body: Body, section: Section, layout: FragmentLayout, codec: C
     payload = plain if isinstance(plain, Malformed) else parse_payload(plain, layout, codec)
     if isinstance(payload, Malformed):
         return Rejected(payload.reason)
-    if payload.sha256 != section.sha256:
+    is_intact = payload.has_digest(section.sha256) if section.name == "change" else payload.sha256 == section.sha256
+    if not is_intact:
         return Rejected("its digest differs from the one in the record")
     return InMemoryFragment(codec, payload.parts)

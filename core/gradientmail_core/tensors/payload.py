@@ -7,7 +7,8 @@ Names, dtypes, shapes and offsets in the header follow from the fragment's layou
 complete header in advance, except for the metadata, and rejects anything else. An invalid payload becomes a
 :class:`Malformed` value, never an exception.
 
-Payloads are identified by the sha256 of their data, without the header and before compression.
+Payloads are identified by a *digest* of their data, without the header and before compression. That is its sha256, or
+a checksum where only accidents have to be found.
 """
 
 import hashlib
@@ -26,6 +27,7 @@ import numpy as np
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.codec_base import ELEMENT_BYTES, Codec, Uint8Array
 from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment, encode_computed
+from gradientmail_core.tensors.kernels import checksum
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 from gradientmail_core.utils import large_arrays
@@ -47,12 +49,25 @@ class Payload:
 
     Attributes:
         parts: The bytes of each of the codec's arrays, as views of the file.
-        sha256: The digest of the file's data, without the header.
+        data: The file's bytes after its header.
     """
 
     metadata: Mapping[str, str]
     parts: tuple[Uint8Array, ...]
-    sha256: str
+    data: memoryview
+
+    @property
+    def sha256(self) -> str:
+        """The sha256 of the data. Each access computes it."""
+        return digest_data(self.data)
+
+    def has_digest(self, digest: str) -> bool:
+        """Return whether ``digest`` is the checksum or the sha256 of the data.
+
+        Accepting both doesn't weaken a signed sha256. A checksum is itself the sha256 of a few hashes, so it equals
+        that of other data only if that data consists of these hashes.
+        """
+        return digest_data(self.data, is_checksum=True) == digest or self.sha256 == digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,15 +112,18 @@ def encode_payload(
     codec: Codec,
     values: FlatArray | InMemoryFragment | ComputeValues,
     make_metadata: Callable[[str], Mapping[str, str]],
+    *,
+    has_checksum: bool = False,
 ) -> memoryview:
     """Encode a fragment's values with the codec, and return the bytes of its safetensors file.
 
     Args:
         values: fp32 values, values that are already encoded with this codec, or a function that computes them one span
             at a time.
-        make_metadata: Gets the sha256 of the data, and returns the file's metadata. It is called twice, first with a
+        make_metadata: Gets the digest of the data, and returns the file's metadata. It is called twice, first with a
             placeholder of 64 zeros, to find out how much space the metadata takes. Both results must have the same
             length.
+        has_checksum: Whether that digest is a checksum instead of the sha256.
 
     Raises:
         ConfigurationError: The number of values or the length of the metadata is wrong.
@@ -126,7 +144,7 @@ def encode_payload(
     else:
         codec.encode(np.ascontiguousarray(values, np.float32).reshape(-1), parts)
 
-    header = _encode_header(entries, make_metadata(hashlib.sha256(body[header_bytes:]).hexdigest()))
+    header = _encode_header(entries, make_metadata(digest_data(body[header_bytes:], is_checksum=has_checksum)))
     if len(header) != header_bytes:
         raise ConfigurationError(
             "The length of the payload's metadata depends on the digest.", "Give every field a fixed length."
@@ -135,8 +153,13 @@ def encode_payload(
     return body
 
 
+def digest_data(data: memoryview, *, is_checksum: bool = False) -> str:
+    """Return the sha256 of a payload's data, or the much quicker checksum, as 64 hex digits."""
+    return checksum(np.frombuffer(data, np.uint8)) if is_checksum else hashlib.sha256(data).hexdigest()
+
+
 def parse_payload(body: Body, layout: FragmentLayout, codec: Codec) -> Payload | Malformed:
-    """Parse a fragment's safetensors file, and hash its data without decoding it.
+    """Parse a fragment's safetensors file, without decoding its data or checking its digest.
 
     Returns :class:`Malformed` unless the file has exactly the tensors that the layout and the codec call for.
     """
@@ -154,7 +177,7 @@ def parse_payload(body: Body, layout: FragmentLayout, codec: Codec) -> Payload |
     for name, tensor in header.tensors.items():
         if not _is_same_entry(tensor, expected[name]):
             return Malformed(f"tensor {name[:200]!r} has the wrong dtype, shape or position")
-    return Payload(header.metadata, tuple(_part_views(data, codec, layout.size)), hashlib.sha256(data).hexdigest())
+    return Payload(header.metadata, tuple(_part_views(data, codec, layout.size)), data)
 
 
 def read_metadata(body: Body) -> Mapping[str, str] | Malformed:

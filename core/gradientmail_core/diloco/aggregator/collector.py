@@ -369,7 +369,10 @@ class SnapshotCollector:
         spool = None if node == self._host.node else self._spool
         run = self._run
         signer = self._host.signer
-        checked = await self._host.clock.compute(lambda: check_snapshot(body, node, latest, run, spool, signer))
+        is_own = self._round.own_snapshot is not None and body is self._round.own_snapshot.body
+        checked = await self._host.clock.compute(
+            lambda: check_snapshot(body, node, latest, run, spool, signer, is_own=is_own)
+        )
         if node in self._round.collected.reported:
             return
 

@@ -44,6 +44,7 @@ from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.diloco.rounds.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.rounds.estimates import measure_speeds
 from gradientmail_core.diloco.rounds.outer_state import OuterState
+from gradientmail_core.diloco.rounds.snapshots import uses_checksums
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.records import (
@@ -314,7 +315,7 @@ async def write_sections(
 
     async def put_change(change: InMemoryFragment) -> Section:
         section, result_digest = await asyncio.gather(
-            put("change", round, node, layout, change, codec=change.codec.name),
+            put("change", round, node, layout, change, codec=change.codec.name, has_checksum=uses_checksums(host, run)),
             host.clock.compute(lambda: digest_result(run.manifest, result.parameters)),
         )
         return replace(section, result_sha256=result_digest)

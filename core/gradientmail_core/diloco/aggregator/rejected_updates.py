@@ -140,7 +140,14 @@ def _find_codec(plain: Body, run: Run) -> str:
 
 
 def check_snapshot(
-    body: Body, node: str, latest: LatestCommit, run: Run, spool: Spool | None = None, signer: Signer | None = None
+    body: Body,
+    node: str,
+    latest: LatestCommit,
+    run: Run,
+    spool: Spool | None = None,
+    signer: Signer | None = None,
+    *,
+    is_own: bool = False,
 ) -> AcceptedSnapshot | NonfiniteSnapshot | Refusal:
     """Parse and check a snapshot of ``node`` for the round after ``latest``: accept it for merging, or say why not.
 
@@ -149,6 +156,7 @@ def check_snapshot(
     Args:
         spool: Where to keep the accepted delta, which stays encoded. It may move it to disk.
         signer: Checks the node's signature, if the run has a secret.
+        is_own: Whether this process has just encoded ``body`` itself, so that its digest needn't be computed again.
 
     Returns:
         The accepted snapshot, or a refusal. In a shared job, a snapshot with NaN or infinity also keeps its record.
@@ -170,7 +178,7 @@ def check_snapshot(
         return Refusal(node, "", "", "run")
 
     # Check what it says, and its values.
-    reason = _find_refusal_reason(record, payload, node, latest)
+    reason = _find_refusal_reason(record, node, latest, is_intact=is_own or payload.has_digest(record.data))
     if reason is not None:
         return Refusal(node, record.incarnation, digest(record_text), reason)
     delta = InMemoryFragment(codec, payload.parts)
@@ -203,7 +211,7 @@ def _refuse_malformed(plain: Body, node: str, run: Run) -> Refusal:
 
 
 def _find_refusal_reason(
-    record: SnapshotRecord, payload: Payload, node: str, latest: LatestCommit
+    record: SnapshotRecord, node: str, latest: LatestCommit, *, is_intact: bool
 ) -> RefusalReason | None:
     """Return why a snapshot doesn't belong into the round after ``latest``, or None if it does.
 
@@ -211,7 +219,7 @@ def _find_refusal_reason(
     """
     if record.node != node or record.round != latest.next_round:
         return "run"
-    if record.data != payload.sha256:
+    if not is_intact:
         return "corrupt"
     if record.base != latest.digest:
         return "stale"

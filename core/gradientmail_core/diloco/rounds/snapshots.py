@@ -20,7 +20,7 @@ from gradientmail_core.diloco.learner.messages import Snapshot
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.protocol.records import SnapshotRecord, digest
+from gradientmail_core.protocol.records import JOB_FORMAT, SnapshotRecord, digest
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import get_codec
@@ -146,17 +146,29 @@ def encode_snapshot(
 
     compute_delta_part = partial(subtract_part, snapshot.base, snapshot.values, snapshot.rounded_spans)
     residual = None
+    has_checksum = uses_checksums(host, run)
     if feedback is None:
-        body = encode_payload(layout, codec, compute_delta_part, make_metadata)
+        body = encode_payload(layout, codec, compute_delta_part, make_metadata, has_checksum=has_checksum)
     else:
         earlier_residual = use_codec(feedback, _name_residual_codec(run)).current
         residual = allocate_residual(layout.size, run.settings.residual_format)
         encoder = FeedbackEncoder(codec, earlier_residual, residual, run.settings.feedback_decay or 0.0)
-        is_plain = snapshot.values.dtype == np.float32 and not snapshot.rounded_spans
-        operands = (snapshot.base, snapshot.values.view(np.float32)) if is_plain else None
-        body = encode_payload(layout, codec, encoder.encode(layout.size, compute_delta_part, operands), make_metadata)
+        has_one_format = snapshot.values.dtype == np.uint16 or not snapshot.rounded_spans  # all bf16, or all fp32
+        operands = (snapshot.base, snapshot.values) if has_one_format else None
+        delta = encoder.encode(layout.size, compute_delta_part, operands)
+        body = encode_payload(layout, codec, delta, make_metadata, has_checksum=has_checksum)
     trained = copy_as_fp32(snapshot.values) if keep_trained else None
     return EncodedSnapshot(digest(record_text), body, host.clock.now(), residual, trained, codec.name)
+
+
+def uses_checksums(host: Host, run: Run) -> bool:
+    """Return whether this node names its deltas and changes by a checksum, which is far quicker than their sha256.
+
+    A checksum finds accidents, but not forgeries. So it is for runs without a secret, where whoever can forge a payload
+    can forge its record too. Nodes of formats before 12 don't know it.
+    """
+    manifest = run.manifest
+    return host.signer is None and (manifest.origin or manifest).format >= JOB_FORMAT
 
 
 def list_delta_codecs(settings: DiLoCo) -> tuple[str, ...]:
