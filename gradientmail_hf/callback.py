@@ -190,7 +190,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         self._mode.on_step_end(state, control, kwargs)
 
         awaits_evaluation = self._mode.shares_evaluations and args.eval_strategy != "no"
-        if state.global_step >= state.max_steps and not awaits_evaluation:
+        if state.global_step >= state.max_steps and not awaits_evaluation and not self._mode.awaits_log:
             self._run.leave()
 
     def on_epoch_end(
@@ -199,7 +199,8 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         """Leave the run if this was the last epoch, unless an evaluation that the machines share is still due."""
         self._mode.prepare_callbacks("on_epoch_end", control)
         awaits_evaluation = self._mode.shares_evaluations and control.should_evaluate
-        if control.should_training_stop and not awaits_evaluation:
+        awaits_log = self._mode.awaits_log and control.should_log
+        if control.should_training_stop and not awaits_evaluation and not awaits_log:
             self._run.leave()
         else:
             self._mode.on_epoch_end()

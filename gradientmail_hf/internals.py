@@ -10,7 +10,6 @@ import functools
 import os
 import re
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
@@ -41,6 +40,10 @@ BATCH_COUNT: Final = "_step"
 """The count of batches by which those trainers decide when to generate, and which completions to use."""
 GENERATOR_STEP: Final = "_last_loaded_step"
 """The ``global_step`` at which TRL has last copied the weights to vLLM."""
+TRAINED_TOKENS: Final = "_total_train_tokens"
+"""The attribute in which TRL's trainers add up the tokens that they log as ``num_tokens``."""
+LIBRARY_SUMS: Final = ("current_flos", "_tr_loss", "_metrics", TRAINED_TOKENS, BATCH_COUNT, GENERATOR_STEP)
+"""The attributes in which the trainers of transformers and TRL count their own steps."""
 SAVE_CHECKPOINT: Final = "_save_checkpoint"
 EVALUATE: Final = "_evaluate"
 FINISH_STEP: Final = "_maybe_log_save_evaluate"
@@ -231,12 +234,24 @@ def evaluate_and_schedule(trainer: Trainer, ignored_keys: list[str] | None, *, i
     return trainer._evaluate(None, ignored_keys, skip_scheduler=is_start)
 
 
-def evaluate_and_save(trainer: Trainer, ignored_keys: list[str] | None) -> None:
-    """Evaluate and save as far as ``trainer.control`` asks for it, after a step that has no loss to log."""
+def get_learning_rate(trainer: Trainer) -> float:
+    """Return the learning rate that the trainer would log for a step that it made now."""
+    return trainer._get_learning_rate()
+
+
+def log_evaluate_and_save(
+    trainer: Trainer, ignored_keys: list[str] | None, started_at: float, learning_rate: float | None = None
+) -> None:
+    """Log, evaluate and save as far as ``trainer.control`` asks for it, after a step of another node.
+
+    Args:
+        started_at: When the training began, by ``time.time``.
+        learning_rate: The rate of that step; by default, the current one.
+    """
     loss = get_loss_sum(trainer)
     epoch = int(trainer.state.epoch or 0)
-    trainer.control.should_log = False
-    getattr(trainer, FINISH_STEP)(loss, None, trainer.model_wrapped, None, epoch, ignored_keys, time.time())
+    finish_step = getattr(trainer, FINISH_STEP)
+    finish_step(loss, None, trainer.model_wrapped, None, epoch, ignored_keys, started_at, learning_rate=learning_rate)
 
 
 def save_weights(trainer: Trainer, checkpoint: str) -> None:

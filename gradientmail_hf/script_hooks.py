@@ -27,6 +27,7 @@ _KNOWN_PREFIXES: Final = (
     *("trl.trainer.callbacks.SyncRefModelCallback.", "trl.trainer.callbacks.RichProgressCallback."),
 )
 """Hooks whose full names begin like this read only metrics, and don't mind if these come late."""
+_TRAINER_PREFIXES: Final = (*_KNOWN_PREFIXES, "trl.")
 _PERIODIC_CALLBACKS: Final = ("syncrefmodel", "lisa", "dynamiclayeractivation")
 """TRL's reference model and LISA's layers depend on the last periods. These callbacks write no trained weights."""
 _RELORA: Final = (
@@ -39,7 +40,7 @@ def find_script_hooks(trainer: Trainer) -> list[str]:
     """Return the class names of the script's own callbacks, and of its trainer if that evaluates in its own way."""
     owners: list[object] = [*_find_script_callbacks(trainer, *_HOOKS)]
     methods = ("evaluate", "evaluation_loop", "log", EVALUATE, FINISH_STEP)
-    if any(overrides(trainer, name, (*_KNOWN_PREFIXES, "trl.")) for name in methods):
+    if any(overrides(trainer, name, _TRAINER_PREFIXES) for name in methods):
         owners.append(trainer)
     return [type(owner).__name__ for owner in owners]
 
@@ -67,6 +68,31 @@ def find_listeners(trainer: Trainer) -> list[TrainerCallback]:
     """
     excluded = [callback for callback in find_deciders(trainer) if not isinstance(callback, EarlyStoppingCallback)]
     return [callback for callback in trainer.callback_handler.callbacks if callback not in excluded]
+
+
+def find_loggers(trainer: Trainer) -> list[TrainerCallback]:
+    """Return the callbacks that only pass logs on, and so don't mind if these come late.
+
+    A callback of the script that has ``on_log`` and another hook of the training may relate the two, so it isn't one.
+    """
+    other_hooks = [hook for hook in _HOOKS if hook != "on_log"]
+    return [
+        callback
+        for callback in _list_other_callbacks(trainer)
+        if not (is_script_logger(callback) and any(overrides(callback, hook, _KNOWN_PREFIXES) for hook in other_hooks))
+    ]
+
+
+def is_script_logger(callback: TrainerCallback) -> bool:
+    """Return whether the callback's ``on_log`` comes from outside the libraries that we know."""
+    return overrides(callback, "on_log", _KNOWN_PREFIXES)
+
+
+def find_step_owners(trainer: Trainer) -> list[object]:
+    """Return the trainer and the callbacks with code of the script that runs only in this node's own steps."""
+    has_own_step = any(overrides(trainer, name, _TRAINER_PREFIXES) for name in ("compute_loss", "training_step"))
+    callbacks = _find_script_callbacks(trainer, "on_substep_end", "on_pre_optimizer_step")
+    return [trainer, *callbacks] if has_own_step else [*callbacks]
 
 
 def list_stateful(trainer: Trainer, *, replays_results: bool) -> dict[str, Stateful]:

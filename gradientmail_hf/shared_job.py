@@ -1,7 +1,8 @@
 """Handles a ``Trainer``'s events with ``split_work``, where the nodes divide the steps among them."""
 
 from collections.abc import Callable, Mapping
-from typing import cast
+from functools import partial
+from typing import Any, cast
 
 from transformers import TrainerControl, TrainerState
 
@@ -38,6 +39,12 @@ class SharedJob(TrainingMode):
     def has_short_epoch(self) -> bool:
         """Between epochs: whether a hook has ended the last epoch before the job reached its end."""
         return self._job.has_short_epoch
+
+    @property
+    def awaits_log(self) -> bool:
+        """Whether the trainer is about to log something that the other nodes need, so that this one must stay."""
+        trainer = self._run.get_trainer()
+        return trainer.control.should_log or trainer.args.logging_strategy == "epoch"
 
     def get_job(self) -> TrainerJob:
         """Return the loop that gives the trainer its steps of the shared job."""
@@ -83,6 +90,8 @@ class SharedJob(TrainingMode):
         job.hooks.release()
 
         evaluations = job.driver.evaluations
+        if hook == "on_step_end":
+            job.log.repeat_requests(control)
         is_evaluation_due = hook.endswith("end") and control.should_evaluate
         if is_evaluation_due and evaluations is not None and evaluations.find_script_hooks():
             evaluations.hold(job.driver.position)
@@ -102,6 +111,7 @@ class SharedJob(TrainingMode):
     def on_step_begin(self, state: TrainerState) -> None:
         """Tell the run which of the script's copies of the weights have begun to change, and so are moving averages."""
         if self._run.is_joined:
+            self._run.restart_token_count(state)
             self._access.start_hooks.watch_copies(self._job.driver.state, state.global_step)
 
     def on_epoch_end(self) -> None:
@@ -119,6 +129,14 @@ class SharedJob(TrainingMode):
     def run_epoch(self, original: internals.Method, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
         """Train this node's steps of one epoch, by calling the trainer's ``original`` epoch method for each step."""
         self._job.run_epoch(original, kwargs)
+
+    def pass_log(self, original: internals.Method, control: TrainerControl, logs: dict[str, Any]) -> object:
+        """Give ``logs`` to the callbacks that need them now. The others get the job's entry for them later."""
+        job = self._job
+        if self._run.metrics.awaits_summary and "train_loss" in logs:
+            return job.log.pass_summary(partial(original, control), logs)
+        is_evaluation = self._run.is_evaluating or job.evaluator.is_running
+        return job.log.pass_log(partial(original, control), logs, is_evaluation=is_evaluation)
 
     def before_batch(self) -> None:
         """If the script's training step waits for a ``global_step`` that another node has trained, show it that one."""

@@ -2,13 +2,14 @@
 
 The Trainer's loop over an epoch counts batches in local variables, so it can't jump. It is therefore called once for
 each step of this node, as if that were a whole epoch. For the steps of other nodes in between, only the schedule, the
-hooks, the evaluations and the saves run.
+hooks, the logs, the evaluations and the saves run.
 """
 
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from functools import partial
-from typing import cast
+from typing import Final, cast
 
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
@@ -19,14 +20,32 @@ from gradientmail_core.adapters.torch.trainer_profile import profile_trainer
 from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Jump, Saving, Train, Training
 from gradientmail_core.plugin.attributes import replacing
+from gradientmail_core.plugin.own_sums import OwnSums
 from gradientmail_core.plugin.torch import TorchAccess, check_schedules
 from gradientmail_hf.completions import Completions
 from gradientmail_hf.evaluations import TrainerEvaluator
-from gradientmail_hf.internals import Method, evaluate_and_save, get_loss_sum, load_random_state, start_averages_at
+from gradientmail_hf.internals import (
+    LIBRARY_SUMS,
+    Method,
+    get_learning_rate,
+    get_loss_sum,
+    load_random_state,
+    log_evaluate_and_save,
+    start_averages_at,
+)
 from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
-from gradientmail_hf.script_hooks import ScriptHooks, evaluates_in_epoch_hook, find_script_hooks, has_end_hooks
+from gradientmail_hf.script_hooks import (
+    ScriptHooks,
+    evaluates_in_epoch_hook,
+    find_script_hooks,
+    find_step_owners,
+    has_end_hooks,
+)
 from gradientmail_hf.small_batches import SmallBatches
 from gradientmail_hf.step_fit import find_shapes
+from gradientmail_hf.trainer_log import TrainerLog
+
+_SUM_REMEDY: Final = "Divide such a sum by a count of the same steps, or pass each step's value to the trainer's log()."
 
 
 class TrainerJob(JobLoop):
@@ -44,6 +63,7 @@ class TrainerJob(JobLoop):
     """
 
     evaluator: TrainerEvaluator
+    log: TrainerLog
 
     def __init__(self, trainer: Trainer, parts: Mapping[str, object], access: TorchAccess, training: Training) -> None:
         self._loader = cast("Iterable[object]", parts["train_dataloader"])
@@ -61,9 +81,14 @@ class TrainerJob(JobLoop):
             partial(find_stepped_schedulers, trainer), partial(skip_schedules, trainer), state.global_step
         )
         self.hooks = ScriptHooks(trainer, access.tell)
+        self.log = TrainerLog(trainer, self._job.samples)
+        self._sums = OwnSums(find_step_owners(trainer), access.tell, _SUM_REMEDY, LIBRARY_SUMS)
+        self._started_at = time.time()
 
         self.is_following = False
         """Whether another node has trained the current step."""
+        self._followed_rate: float | None = None
+        """The learning rate of the last step that another node has trained."""
         self._step_context = ExitStack()
         self._position_before_step = state.global_step
         self._loss: Tensor | float = 0.0
@@ -134,6 +159,7 @@ class TrainerJob(JobLoop):
     def close(self) -> None:
         """Undo the changes to the trainer and its callbacks, and release the loader's workers."""
         self._step_context.close()
+        self._sums.cancel()
         self.hooks.release()
         super().close()
 
@@ -167,7 +193,7 @@ class TrainerJob(JobLoop):
                     return
                 if not batches:  # another node has trained the epoch's last step
                     trainer.control = end_epoch(trainer.args, trainer.state, trainer.control)
-                    evaluate_and_save(trainer, self.evaluator.ignored_keys)
+                    self._finish_followed_step()
                     return
                 step_as_epoch = {
                     "train_dataloader": batches,
@@ -234,6 +260,8 @@ class TrainerJob(JobLoop):
         self._schedules.begin_step(self.driver.position)
         self._move_counters(self.driver.position - 1)
         self.is_following = False
+        self.log.begin_own_step(turn.number, self.driver.position)
+        self._sums.begin(is_followed=False)
         self._loss = -get_loss_sum(self._trainer)  # finish_step adds the sum after the step
         self.hooks.shown_step = self.hooks.missed.begin_step(self.driver.position - 1)
         return batches
@@ -245,20 +273,32 @@ class TrainerJob(JobLoop):
         self._position_before_step = self.driver.position - 1
         self.is_following = True
 
+        self._sums.begin(is_followed=True)
         for event in (handler.on_step_begin, handler.on_optimizer_step):
             trainer.control = event(trainer.args, trainer.state, trainer.control)
+        self._sums.end()
+        self._followed_rate = get_learning_rate(trainer) if self.driver.has_trained else None
         self._move_to(self.driver.position)
+        self.log.follow_step(self.driver.position)
         # The Trainer divides its sum of losses by the steps on its counter, so this node's last loss stands in.
         get_loss_sum(trainer).add_(self._loss)
         trainer.control = handler.on_step_end(trainer.args, trainer.state, trainer.control)
 
         self.hooks.release()
-        evaluate_and_save(trainer, self.evaluator.ignored_keys)
+        self._finish_followed_step()
+
+    def _finish_followed_step(self) -> None:
+        """Log, evaluate and save what is due after a step of another node."""
+        if not self.driver.has_trained:  # there is no loss yet that could stand in
+            self._trainer.control.should_log = False
+        log_evaluate_and_save(self._trainer, self.evaluator.ignored_keys, self._started_at, self._followed_rate)
 
     def finish_step(self) -> None:
         """End a step that this node has trained: keep its loss, correct the trainer's counters, and tell the job."""
         self._step_context.close()
+        self._sums.end()
         self._loss = self._loss + get_loss_sum(self._trainer)
+        self.log.finish_own_step(self._loss)
         self._move_counters(self.driver.position)  # the Trainer has taken the step for a whole epoch
         if self.driver.position == self._position_before_step:
             self._take_back_step()
@@ -282,6 +322,7 @@ class TrainerJob(JobLoop):
         """Move the trainer to the job's current step without running hooks, and start its averages of loss there."""
         self._move_to(self.driver.position)
         start_averages_at(self._trainer, self.driver.position)
+        self.log.skip_to(self.driver.position)
 
     def watch_end(self) -> Callable[[], None]:
         """Before the callbacks' ``on_train_end``, return a function that gives all machines the same weights after it.

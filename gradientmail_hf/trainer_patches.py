@@ -3,10 +3,11 @@
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from torch import nn
-from transformers import Trainer
+from transformers import Trainer, TrainerControl
+from transformers.trainer_utils import TrainOutput
 
 from gradientmail_core.plugin import TrainerOptions
 from gradientmail_core.plugin.attributes import replacing
@@ -74,6 +75,8 @@ class TrainerPatches:
         wrap_method(trainer, internals.DETERMINE_BEST, skip_without_metrics)
         wrap_method(trainer.callback_handler, "on_train_begin", self._wrap_first_hooks)
         wrap_method(trainer.callback_handler, "on_train_end", self._wrap_last_hooks)
+        wrap_method(trainer.callback_handler, "on_log", self._wrap_log)
+        wrap_method(trainer, "train", _with_summary_loss)
         fit_steps(trainer, callback, self._run.training)
         for name in ("evaluate", "predict"):
             wrap_method(trainer, name, partial(shrink_evaluations, trainer))
@@ -111,7 +114,7 @@ class TrainerPatches:
             run.metrics.awaits_summary = False
 
             outdate_generator(run.get_trainer())
-            with run.training.evaluation():
+            with run.training.evaluation(), replacing(run, is_evaluating=True):
                 metrics = original(*args, **kwargs)
             outdate_generator(run.get_trainer())  # it may have evaluated other weights than it trains
 
@@ -135,6 +138,8 @@ class TrainerPatches:
         def leave_and_save(*args: object, **kwargs: object) -> object:
             if not self._run.training.holds_scored_model:
                 self._get_mode().leave_if_stopped()
+            else:
+                self._run.training.conclude_log()  # the last checkpoint should have all of it
             return original(*args, **kwargs)
 
         return leave_and_save
@@ -147,6 +152,14 @@ class TrainerPatches:
             return original(*args, **kwargs)
 
         return leave_and_end
+
+    def _wrap_log(self, original: Method) -> Method:
+        """Wrap the call of all ``on_log`` hooks, so that a shared job can give trackers its own log instead."""
+
+        def log(args: object, state: object, control: TrainerControl, logs: dict[str, Any], **more: object) -> object:
+            return self._get_mode().pass_log(partial(original, args, state, **more), control, logs)
+
+        return log
 
     def _wrap_first_hooks(self, original: Method) -> Method:
         """Wrap the call of all ``on_train_begin`` hooks, so that ours can open a context that covers the others."""
@@ -171,3 +184,15 @@ class TrainerPatches:
             return control
 
         return end
+
+
+def _with_summary_loss(original: Method) -> Method:
+    """Wrap ``train``, so that its result has the loss of its summary, which is that of the whole job."""
+
+    def train(*args: object, **kwargs: object) -> object:
+        result = original(*args, **kwargs)
+        if isinstance(result, TrainOutput) and "train_loss" in result.metrics:
+            return result._replace(training_loss=result.metrics["train_loss"])
+        return result
+
+    return train

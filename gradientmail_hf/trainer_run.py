@@ -35,6 +35,7 @@ class TrainerRun:
         elastic_batches: The loader's batch sampler, if its batches follow the node's share of ``global_batch_size``.
         train_begin_context: Stays open until all callbacks have got ``on_train_begin``. None at other times, and
             for a trainer that was attached without ``split_work``.
+        is_evaluating: Whether the trainer's ``evaluate`` is running.
     """
 
     def __init__(self, training: Training, count_tokens: TokenCounter | None) -> None:
@@ -45,6 +46,7 @@ class TrainerRun:
         self.access: HfAccess | None = None
         self.elastic_batches: ElasticBatchSampler | None = None
         self.train_begin_context: ExitStack | None = None
+        self.is_evaluating = False
         self._count_tokens = count_tokens
         self._has_trained = False
         self._trainer_tokens: int | None = None
@@ -103,6 +105,11 @@ class TrainerRun:
         self.access.warn_about_buffers()
         uses_trainer_count = self._count_tokens is None and _counts_tokens(trainer)
         self._trainer_tokens = trainer.state.num_input_tokens_seen if uses_trainer_count else None
+
+    def restart_token_count(self, state: TrainerState) -> None:
+        """Before a step of a job, note the trainer's count of tokens, which contains those of other nodes by now."""
+        if self._trainer_tokens is not None:
+            self._trainer_tokens = state.num_input_tokens_seen
 
     def begin_batch(self, batch: object) -> None:
         """Count the batch's size. Before the first batch after a remote checkpoint, restore its random state."""

@@ -1,6 +1,7 @@
 """The base class of the two ways in which a ``Trainer`` takes part in a run: with ``split_work``, and without."""
 
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from transformers import TrainerControl, TrainerState
 
@@ -37,6 +38,11 @@ class TrainingMode:
     @property
     def has_short_epoch(self) -> bool:
         """Between epochs: whether a hook has ended the last epoch early, which a shared job doesn't support."""
+        return False
+
+    @property
+    def awaits_log(self) -> bool:
+        """Whether the trainer is about to log something that the other nodes need, so that this one must stay."""
         return False
 
     def get_job(self) -> TrainerJob | None:
@@ -91,6 +97,10 @@ class TrainingMode:
     def run_epoch(self, original: Method, args: tuple[object, ...], kwargs: Mapping[str, object]) -> object:
         """Train an epoch in place of the trainer's ``_run_epoch``. By default, call that ``original`` unchanged."""
         return original(*args, **kwargs)
+
+    def pass_log(self, original: Method, control: TrainerControl, logs: dict[str, Any]) -> object:
+        """Give ``logs`` to the callbacks. By default, call the ``original`` event, which takes only the two."""
+        return original(control, logs)
 
     def before_batch(self) -> None:
         """Called right before the forward pass of each training batch."""

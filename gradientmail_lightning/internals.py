@@ -37,6 +37,7 @@ _TRAINER_NAMES: Final = (
     "_logger_connector._callback_metrics",
     "_logger_connector._first_loop_iter",
     "_logger_connector.log_eval_end_metrics",
+    "_logger_connector.update_train_step_metrics",
     "_signal_connector._sigterm_notifier_fn",
     "fit_loop._combined_loader",
     "fit_loop._data_fetcher",
@@ -361,6 +362,27 @@ def filtering_logs(trainer: "Trainer", may_log: Callable[[Mapping[str, object]],
         trainer._logger_connector, log_eval_end_metrics=lambda logs: original_log(logs) if may_log(logs) else None
     ):
         yield
+
+
+def repeating_step_metrics(trainer: "Trainer", is_following: Callable[[], bool]) -> AbstractContextManager[None]:
+    """Within this context, a step for which ``is_following()`` logs the last logged metrics if it lacks them.
+
+    Lightning repeats them by itself, except at the beginning of an epoch.
+    """
+    connector = trainer._logger_connector
+    original_update = connector.update_train_step_metrics
+    last_metrics: dict[str, Any] = {}
+
+    def log(original_log: Callable[..., None], metrics: Mapping[str, Any]) -> None:
+        nonlocal last_metrics
+        last_metrics = {**last_metrics, **metrics} if is_following() else {**metrics}
+        original_log(last_metrics)
+
+    def update() -> None:
+        with replacing(connector, log_metrics=partial(log, connector.log_metrics)):
+            original_update()
+
+    return replacing(connector, update_train_step_metrics=update)
 
 
 def before_last_hooks(trainer: "Trainer", function: Callable[[], None]) -> AbstractContextManager[None]:

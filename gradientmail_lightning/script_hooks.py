@@ -60,6 +60,11 @@ def find_script_hooks(trainer: "Trainer") -> list[str]:
     return [type(owner).__name__ for owner in owners]
 
 
+def find_step_owners(trainer: "Trainer") -> list[Any]:
+    """Return the module and the callbacks with code of the script that runs only in this node's own steps."""
+    return find_own(trainer, *_INSIDE_STEP)
+
+
 def saves_each_score(callback: Any) -> bool:
     """Return whether a callback is a ``ModelCheckpoint`` that needs a score for every file, not only the best.
 

@@ -119,9 +119,12 @@ class SharedJob:
             self.current.catch_up()
 
     def on_train_batch_start(self, batch: object) -> None:
-        """If this node trains the batch, set the ``global_step`` that the script's training step should see."""
+        """Watch the script's sums. If this node trains the batch, set the ``global_step`` that its step should see."""
         job = self.current
-        if job is not None and not job.is_following:
+        if job is None:
+            return
+        job.sums.begin(is_followed=job.is_following)
+        if not job.is_following:
             job.hooks.show_missed(batch)
 
     def weigh(self, output: Any) -> Any:

@@ -9,7 +9,7 @@ import operator
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.adapters.data.group_source import open_group
@@ -23,6 +23,7 @@ from gradientmail_core.adapters.torch.trainer_profile import profile_trainer
 from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Saving, Train, Training
 from gradientmail_core.plugin.attributes import replacing
+from gradientmail_core.plugin.own_sums import OwnSums
 from gradientmail_core.plugin.torch import TorchAccess, check_schedules
 from gradientmail_core.utils.arithmetic import ceil_div
 from gradientmail_lightning import internals
@@ -32,14 +33,17 @@ from gradientmail_lightning.job_loader import list_stand_ins
 from gradientmail_lightning.late_join import step_scheduler
 from gradientmail_lightning.manual_accumulation import ManualAccumulation
 from gradientmail_lightning.progress_bar import set_bar_total
-from gradientmail_lightning.script_hooks import START, ScriptHooks, find_own, find_script_hooks
+from gradientmail_lightning.script_hooks import START, ScriptHooks, find_own, find_script_hooks, find_step_owners
 from gradientmail_lightning.small_batches import SmallBatches
 from gradientmail_lightning.step_fit import TrainerFit, ValidationInterval
 from gradientmail_lightning.train_data import TrainData, refuse_endless
+from gradientmail_lightning.trainer_log import TrainerLog
 from gradientmail_lightning.trainer_settings import get_settings, has_callback
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
+
+_SUM_REMEDY: Final = "For the job's mean, call self.log(name, value, on_epoch=True) in the step instead."
 
 
 class TrainerJob(JobLoop):
@@ -60,12 +64,14 @@ class TrainerJob(JobLoop):
         is_following: Whether another node has trained the current batch.
         manual: The check for accumulated gradients in manual optimization; None in automatic optimization.
         small_batches: Cuts the batches for a small card; None in manual optimization, which can't accumulate.
+        sums: Watches for attributes in which the script adds up its own steps.
 
     Raises:
         ConfigurationError: If the trainer's steps can't be shared.
     """
 
     evaluator: TrainerEvaluator
+    log: TrainerLog
 
     def __init__(self, trainer: "Trainer", access: TorchAccess, training: Training, validation_state: set[str]) -> None:
         self._access = access
@@ -123,6 +129,8 @@ class TrainerJob(JobLoop):
         else:
             self._schedules = ScriptSchedules(self._list_schedulers(), [scaler] if scaler else [])
         self.decisions = TrainerDecisions(trainer, self._position, access.tell)
+        self.log = TrainerLog(trainer, self._position)
+        self.sums = OwnSums(find_step_owners(trainer), access.tell, _SUM_REMEDY)
 
         # The current batch.
         self.batches_left = 0
@@ -252,6 +260,9 @@ class TrainerJob(JobLoop):
             internals.set_accumulation(self._trainer, lambda: self._batches_read == 1, lambda: self.batches_left > 0)
         if self.driver.evaluations is not None:
             self._until_close.enter_context(self.evaluator.attached())
+        self._until_close.enter_context(self.log.attached())
+        self._until_close.enter_context(internals.repeating_step_metrics(self._trainer, lambda: self.is_following))
+        self._until_close.callback(self.sums.cancel)
         fit_loop = self._trainer.fit_loop
         end_epoch = partial(self._end_epoch, fit_loop.on_advance_end)
         self._until_close.enter_context(replacing(fit_loop, on_advance_end=end_epoch))
@@ -310,6 +321,7 @@ class TrainerJob(JobLoop):
         The outputs are repeated for the batches that other nodes train.
         """
         self._last_outputs = outputs
+        self.sums.end()
         self._undo_batch_changes()
         if self.manual is not None and not self.is_following:
             self.manual.end_batch()
@@ -419,6 +431,7 @@ class TrainerJob(JobLoop):
         If the step has fewer batches than Lightning expects at this place, stand-ins for the missing ones come first.
         """
         expected_count = self._begin_step()
+        self.log.begin_step()
         if self.driver.data.has_jumped and self._last_batch is not None:  # an epoch's short step can come anywhere
             yield from self._follow_batches(expected_count, own_count=turn.count)
         self._move_batches(self._position, turn.count)

@@ -21,6 +21,8 @@ _UNREDIRECTED: Final = "without_callback"
 
 Report = Callable[[int, float, float], None]
 """Prints the iteration, the loss and the seconds of a validation."""
+TrainingReport = Callable[[int, float, float, int], None]
+"""Prints the iteration, the training loss, the tokens per second and the tokens so far."""
 
 
 class Schedules:
@@ -129,6 +131,7 @@ def copy_train(
     get_iteration: Callable[[], int],
     evaluate: Callable[..., float],
     wrap_report: Callable[[Report], Report],
+    wrap_training_report: Callable[[TrainingReport], TrainingReport],
 ) -> Callable[..., object]:
     """Return a copy of mlx-lm's ``train`` whose iteration numbers can jump, with a progress bar that follows them.
 
@@ -137,6 +140,7 @@ def copy_train(
         get_iteration: Returns the current one.
         evaluate: Replaces mlx-lm's ``evaluate``.
         wrap_report: Wraps the function that prints the result of a validation.
+        wrap_training_report: Wraps the function that prints a line about the training.
     """
 
     def make_progress_bar(*args: object, **kwargs: object) -> object:
@@ -152,6 +156,7 @@ def copy_train(
 
         bar.advance = catch_up
         bar.report_val = wrap_report(bar.report_val)
+        bar.report_train = wrap_training_report(bar.report_train)
         return bar
 
     train = find_train()

@@ -56,6 +56,11 @@ class SharedJobCallback(NodeCallback):
         """After the last iteration, count its step and wait for the job's end. Return whether the job has ended."""
         return iteration >= self._args.iters and self._job.finish()
 
+    def _pass_on(self, report: Mapping[str, float]) -> None:
+        """Give a training report to the script's callback, with the tokens of the whole job."""
+        tokens = self._job.log.find_tokens(int(report["iteration"]))
+        super()._pass_on(report if tokens is None else {**report, "trained_tokens": tokens})
+
     def _repeat_report(self, last_iteration: int) -> None:
         """Give the script's callback the reports that are due in another node's step, with this node's latest numbers.
 

@@ -23,6 +23,7 @@ from gradientmail_mlx.data import Batch, IterateBatches
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Report, Schedules, copy_train, profile_optimizer
 from gradientmail_mlx.job_batches import JobBatches
+from gradientmail_mlx.trainer_log import TrainerLog
 
 
 class TrainerJob(JobLoop):
@@ -42,6 +43,7 @@ class TrainerJob(JobLoop):
     """
 
     evaluator: TrainerEvaluator | None = None
+    log: TrainerLog
 
     def __init__(
         self,
@@ -60,6 +62,7 @@ class TrainerJob(JobLoop):
         self._args = args
         self._dataset = dataset
         self.is_restored = False
+        self.log = TrainerLog(args)
         self._batches: Iterator[object] = iter(())
         self._iteration = 0
         self._updates_before = 0
@@ -92,7 +95,9 @@ class TrainerJob(JobLoop):
 
         Its batches must come from :meth:`read_batch`.
         """
-        run_loop = copy_train(self._count_iterations, lambda: self._iteration, self._evaluate, self._wrap_report)
+        run_loop = copy_train(
+            self._count_iterations, lambda: self._iteration, self._evaluate, self._wrap_report, self.log.wrap_report
+        )
 
         def train(*args: object, **kwargs: object) -> object:
             try:
@@ -146,12 +151,14 @@ class TrainerJob(JobLoop):
         """
         driver = self.driver
         furthest = 0
+        self.log.joined_at = driver.position
         if not driver.position:
             self._validate_if_due()
 
         for turn in driver.turns():
             if isinstance(turn, Follow):
                 self._schedules.move_to(driver.position)
+                self.log.follow_step(driver.position)
                 self.on_followed_step(driver.position * self._accumulate)
                 self._validate_if_due()
             if not isinstance(turn, Train):
@@ -162,9 +169,12 @@ class TrainerJob(JobLoop):
             self._schedules.move_to(furthest - 1)
             self._updates_before = self._schedules.count_updates()
             self._is_in_step = True
+            self.log.begin_step()
             end = driver.position * self._accumulate
             for iteration in range(end - self._accumulate + 1, end + 1):
                 self._iteration = iteration
+                if iteration == end:
+                    self.log.end_step_with_next_iteration(turn.number)
                 yield iteration
 
             if self._has_ended:

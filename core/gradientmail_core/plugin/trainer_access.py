@@ -9,6 +9,7 @@ from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.driver.driver import Driver, JobPlan
 from gradientmail_core.session.driver.evaluator import Evaluator
+from gradientmail_core.session.driver.shared_log import SharedLog
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.runtime.remote_checkpoint import Checkpointable
 
@@ -31,6 +32,8 @@ class JobLoop(ABC):
     """Says what the loop does next. :class:`Training` sets it after the first :meth:`describe`."""
     evaluator: Evaluator | None = None
     """Runs the trainer's evaluations, if it has any. The job schedules them if ``driver.evaluations`` is set."""
+    log: SharedLog | None = None
+    """Turns the trainer's logs into those of the job, if it has any. It must exist after :meth:`adopt`."""
 
     @abstractmethod
     def describe(self) -> JobPlan:
@@ -79,6 +82,8 @@ class JobLoop(ABC):
     def close(self) -> None:
         """Release the loader's workers and stop the driver. Subclasses also undo their changes to the trainer."""
         self.driver.leave()
+        if self.log is not None:
+            self.log.close()
 
 
 class TrainerAccess(ABC):

@@ -181,6 +181,7 @@ class Training:
             self._shared_steps = 0
             self._elders = {}
             job.adopt()
+            self._open_log(job, StepSet.between(0, self._first_step))
             self._share_evaluations(trainer, job)
 
             # The job may be over already.
@@ -257,6 +258,8 @@ class Training:
 
         if job.driver.position == job.driver.job.steps and not self._trainer.is_stopping():
             self.follow_unfreezing()
+            if job.log is not None:
+                job.log.hurry()
             with self._trainer.waiting():
                 if self._is_replaced():
                     self._move_to_checkpoint(self._trainer, job)
@@ -273,6 +276,8 @@ class Training:
         driver = job.driver
         if driver.evaluations is not None:
             driver.evaluations.release()
+        if job.log is not None and not driver.is_behind:
+            job.log.exchange(driver.position)
 
         if not driver.is_behind and driver.position < driver.job.steps and self._is_replaced():
             self._move_to_checkpoint(trainer, job)
@@ -367,6 +372,7 @@ class Training:
 
         data.agree(_UNSHARED, True)
         self.conclude()
+        self._conclude_log(self.job, ends_stage=True)
         self.job.driver.announce_next_stage()
         self.job.close()
         self.job = None
@@ -406,6 +412,7 @@ class Training:
             if job is not None:
                 _check_same_stage(job.driver, unfrozen)
                 job.driver.announce_next_stage()
+                self._conclude_log(job, ends_stage=True)
                 node.run_on_leader(lambda session: session.close())
                 done = job.driver.find_done_steps()
                 job.driver.close()
@@ -433,7 +440,22 @@ class Training:
         plan.source.continue_after(job.driver.source)
         job.driver.open(self.node.reach_job(), plan, done, trainer.adapter)
         job.driver.follow_all_steps(is_founder=False)
+        self._open_log(job, done)
         self._share_evaluations(trainer, job)
+
+    def _open_log(self, job: JobLoop, earlier: StepSet) -> None:
+        """Connect the trainer's logs to those of the run that the node has joined, which begins after ``earlier``."""
+        assert self.node is not None, "join comes first"
+        if job.log is not None:
+            job.log.open(self.node.reach_job(), job.driver.job.steps, earlier)
+
+    def _conclude_log(self, job: JobLoop, *, ends_stage: bool = False) -> None:
+        """Before the node leaves its run, give the trainer the rest of the job's log."""
+        driver = job.driver
+        if job.log is not None and self.node is not None and self.node.is_joined:
+            is_end = not ends_stage and _is_over(driver)
+            position = driver.position if driver.stop_step is None else driver.stop_step
+            job.log.conclude(position, is_last=is_end or ends_stage, is_end=is_end)
 
     def evaluation(self) -> AbstractContextManager[object]:
         """Return the context for an evaluation. Within it, no other node waits for this one.
@@ -457,6 +479,11 @@ class Training:
                 evaluations.conclude()
                 if self._route is not None and self.node is not None:
                     self._route.restore_best()
+
+    def conclude_log(self) -> None:
+        """If the job is over, give the trainer the rest of its log now, and not only when the node leaves."""
+        if (job := self.job) is not None and _is_over(job.driver):
+            self._conclude_log(job)
 
     def report_numbers(self, logs: Mapping[str, object], step: int) -> None:
         """Show the numbers that the trainer logs in ``gradientmail status``. Only has an effect on rank 0 of a job.
@@ -528,6 +555,8 @@ class Training:
             self.conclude()
         if self.node is not None and self._trainer is not None:
             with self._trainer.waiting() if within is None else nullcontext():
+                if within is None and self.job is not None and not self._trainer.is_stopping():
+                    self._conclude_log(self.job)
                 if within is None and self.node.is_joined and self.job is not None and self._route is not None:
                     self._end_job(self._trainer, self.node, self.job)
                 self.node.close(within=within)
@@ -699,6 +728,11 @@ class Training:
             job.close()
         if trainer is not None and not trainer.handles_sigterm:
             sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
+
+
+def _is_over(driver: Driver) -> bool:
+    """Return whether the trainer is at the job's end, or the job was stopped early."""
+    return driver.stop_step is not None or driver.position >= driver.job.steps
 
 
 def _check_same_stage(driver: Driver, unfrozen: list[str]) -> None:

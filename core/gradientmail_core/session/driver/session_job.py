@@ -13,6 +13,7 @@ from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
+from gradientmail_core.job.job_log import JobLog
 from gradientmail_core.job.number_log import NumberLog
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
@@ -126,9 +127,14 @@ class SessionJob:
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
         self.numbers = NumberLog(engine.host, engine.add_background_task)
+        nodes = self._nodes
+        self.log = JobLog(engine.host, engine.add_background_task, lambda: {*nodes.live_trainers()} - nodes.silent)
 
-        self.on_leave: Callable[[SessionJob, float], None] | None = None
+        self.on_leave: Callable[[SessionJob, float], None] | None = SessionJob._store_last
         """Called with the seconds that remain, when the node has published its last steps."""
+        self.leave_log: Callable[[SessionJob, float], None] | None = None
+        """Makes the last report to the job's log at that time, unless the trainer has made it."""
+        self._store_state: Callable[[SessionJob, float], None] | None = None
         self.has_next_stage = False
         """Whether the node leaves only to continue in the next stage."""
         self.finishers: set[str] = set()
@@ -190,7 +196,14 @@ class SessionJob:
 
         It gets this object and the seconds that remain, and replaces any earlier function.
         """
-        self.on_leave = function
+        self._store_state = function
+
+    def _store_last(self, seconds: float) -> None:
+        """Store the script's state, and then the node's last logs, within ``seconds`` for both."""
+        ends_at = time.monotonic() + seconds
+        for store in (self._store_state, self.leave_log):
+            if store is not None:
+                store(self, max(ends_at - time.monotonic(), 0.0))
 
     def list_others(self) -> list[str]:
         """Return the sorted names of the other nodes that work on the job now."""

@@ -1,0 +1,192 @@
+"""The reports from which every node builds the same log of a job: its losses, its other logs, and its totals.
+
+They are numbered without gaps, created once, and never changed::
+
+    job/reports/{n:010d}
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final, TypeAlias, TypeGuard
+
+from gradientmail_core.protocol.keys import JOB
+from gradientmail_core.protocol.strict_json import (
+    HEX,
+    Fields,
+    InvalidField,
+    Rejected,
+    canonical_json,
+    parse_object,
+    parse_or_reject,
+)
+
+REPORTS: Final = f"{JOB}reports/"
+MAX_REPORT_BYTES: Final = 4 << 20
+MAX_ITEMS: Final = 2000
+"""The most logs in a report, and the most counts. What doesn't fit goes into the next one."""
+MAX_NAMES: Final = 400
+MAX_TEXT_LENGTH: Final = 256
+"""With these two limits, a report has room for any single log, even if each character needs an escape."""
+MAX_LABEL_LENGTH: Final = 2 * MAX_TEXT_LENGTH
+LARGEST: Final = 1e100
+"""The limit of amounts and integers, so that sums stay finite."""
+
+Value: TypeAlias = int | float | str | None
+_NOT_FINITE: Final = ("nan", "inf", "-inf")
+
+
+@dataclass(frozen=True, slots=True)
+class Count:
+    """What the job's steps from ``start`` to ``stop`` - 1 add to its totals, such as their tokens, by name."""
+
+    start: int
+    stop: int
+    amounts: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeLog:
+    """What one node's trainer has logged in one call. The nodes' logs with one position and label make one entry.
+
+    Attributes:
+        position: The trainer's step counter.
+        label: Tells the log from others at this position. Only the plugin knows what it means.
+        values: The logged values by name, in their order.
+        weight: How many steps the node has trained since its last log of this kind.
+        totals: For each value that is a total of the job, the name of that total.
+        is_shown: Whether the node was alone, and has given these values to its trackers already.
+    """
+
+    position: int
+    label: str
+    values: Mapping[str, Value]
+    weight: int = 0
+    totals: Mapping[str, str] = field(default_factory=dict)
+    is_shown: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What one process adds to the job's log.
+
+    Attributes:
+        node: The node's name.
+        writer: The incarnation of its process.
+        reached: The node has reported its logs up to this position.
+        closes: The logs up to this position become entries now.
+        seconds: How long the job has run, without the time in which no node was there.
+        logs: The node's new logs.
+        counts: The amounts of its new steps.
+        trackers: Digests of the tracker runs to which this process writes all entries that these lack so far.
+    """
+
+    node: str
+    writer: str
+    reached: int
+    closes: int
+    seconds: float = 0.0
+    logs: tuple[NodeLog, ...] = ()
+    counts: tuple[Count, ...] = ()
+    trackers: tuple[str, ...] = ()
+
+    def encode(self) -> bytes:
+        """Return the report as canonical JSON. Values are pairs, which keep their order."""
+        logs = [
+            {
+                "position": log.position,
+                "label": log.label,
+                "values": [[name, _encode_value(value)] for name, value in log.values.items()],
+                "weight": log.weight,
+                "totals": log.totals,
+                "is_shown": log.is_shown,
+            }
+            for log in self.logs
+        ]
+        return canonical_json(replace(self, logs=logs))  # type: ignore[arg-type]  # only the encoder sees it
+
+
+def report_key(number: int) -> str:
+    """Return the mailbox key of the report with this number."""
+    return f"{REPORTS}{number:010d}"
+
+
+def is_storable(values: Mapping[str, object]) -> TypeGuard[Mapping[str, Value]]:
+    """Return whether a report can hold these logged values: numbers and short texts, under short names."""
+    return len(values) <= MAX_NAMES and all(_is_text(name) and _is_value(value) for name, value in values.items())
+
+
+def is_amount(value: object) -> TypeGuard[float]:
+    """Return whether ``value`` is a number that a total may contain. NaN isn't."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < LARGEST
+
+
+def parse_report(body: bytes) -> Report | Rejected:
+    """Parse a stored report, or return why it is invalid."""
+
+    def parse() -> Report:
+        fields = parse_object(body, MAX_REPORT_BYTES)
+        trackers = fields.items("trackers", MAX_NAMES)
+        if not all(isinstance(tracker, str) and HEX.match(tracker) for tracker in trackers):
+            raise InvalidField("trackers is not a list of digests")
+        if not 0 <= fields.number("seconds") < LARGEST:
+            raise InvalidField("seconds is out of range")
+        return Report(
+            fields.text("node"),
+            fields.text("writer"),
+            fields.count("reached"),
+            fields.count("closes"),
+            fields.number("seconds"),
+            tuple(map(_parse_log, fields.objects("logs", MAX_ITEMS))),
+            tuple(map(_parse_count, fields.objects("counts", MAX_ITEMS))),
+            tuple(map(str, trackers)),
+        )
+
+    return parse_or_reject(parse)
+
+
+def _is_text(value: object) -> TypeGuard[str]:
+    """Return whether ``value`` is a string that is short enough for a name or a value."""
+    return isinstance(value, str) and len(value) <= MAX_TEXT_LENGTH
+
+
+def _is_value(value: object) -> TypeGuard[Value]:
+    """Return whether ``value`` may be logged. Any float may, because a loss of NaN is worth seeing."""
+    return value is None or isinstance(value, bool | float) or is_amount(value) or _is_text(value)
+
+
+def _encode_value(value: Value) -> object:
+    """Return ``value`` for JSON, which has no NaN and no infinity. These become a list with their name."""
+    return [str(float(value))] if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def _parse_log(fields: Fields) -> NodeLog:
+    """Parse one of a report's logs."""
+    values: dict[str, Value] = {}
+    for pair in fields.items("values", MAX_NAMES):
+        match pair:
+            case [name, [word]] if _is_text(name) and word in _NOT_FINITE:
+                values[name] = float(word)
+            case [name, value] if _is_text(name) and _is_value(value):
+                values[name] = value
+            case _:
+                raise InvalidField("values is not a list of names with their values")
+    totals = fields.object("totals")
+    return NodeLog(
+        fields.count("position"),
+        fields.text("label", longest=MAX_LABEL_LENGTH),
+        values,
+        fields.count("weight"),
+        {name: totals.text(name) for name in values if name in totals},
+        fields.flag("is_shown"),
+    )
+
+
+def _parse_count(fields: Fields) -> Count:
+    """Parse one of a report's counts."""
+    stored = fields.mapping("amounts")
+    amounts = {name: amount for name, amount in stored.items() if _is_text(name) and is_amount(amount)}
+    count = Count(fields.count("start"), fields.count("stop"), amounts)
+    if count.start >= count.stop or len(amounts) < len(stored) or len(amounts) > MAX_NAMES:
+        raise InvalidField("a count has no steps, or invalid amounts")
+    return count
