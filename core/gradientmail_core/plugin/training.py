@@ -452,7 +452,9 @@ class Training:
     def _conclude_log(self, job: JobLoop, *, ends_stage: bool = False) -> None:
         """Before the node leaves its run, give the trainer the rest of the job's log."""
         driver = job.driver
-        if job.log is not None and self.node is not None and self.node.is_joined:
+        if job.log is None or self.node is None or not self.node.is_joined:
+            return
+        if self.node.run_on_leader(lambda session: session.is_joined):  # a signal may have ended it
             is_end = not ends_stage and _is_over(driver)
             position = driver.position if driver.stop_step is None else driver.stop_step
             job.log.conclude(position, is_last=is_end or ends_stage, is_end=is_end)
