@@ -159,6 +159,7 @@ class TrainerJob(JobLoop):
             if isinstance(turn, Follow):
                 self._schedules.move_to(driver.position)
                 self.log.follow_step(driver.position)
+                self._training.conclude_log()  # the last report should have the job's final count
                 self.on_followed_step(driver.position * self._accumulate)
                 self._validate_if_due()
             if not isinstance(turn, Train):
@@ -192,6 +193,7 @@ class TrainerJob(JobLoop):
         if self._has_ended:
             self._validate_if_due()
             self._training.conclude()
+            self._training.conclude_log()
         return self._has_ended
 
     def find_script_hooks(self) -> list[str]:

@@ -58,7 +58,7 @@ class TrainerLog(SharedLog):
             return None
         total = self.find_totals(position).get(_TOKENS)
         if total is None and self._last_values:  # the job's log has no counts yet
-            total = self._counted_tokens / max(self._trained, 1) * position
+            total = self._counted_tokens / max(self.trained, 1) * position
         return None if total is None else round(total * iteration / (position * self._accumulate))
 
     def show(self, entries: Sequence[Entry]) -> None:

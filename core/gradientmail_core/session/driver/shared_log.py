@@ -40,6 +40,7 @@ class SharedLog(ABC):
 
     Attributes:
         first_step: The step after which the job begins: 0, or that of a checkpoint.
+        trained: How many steps this node has begun to train.
         end: The job's last entry, once :meth:`conclude` has got it.
     """
 
@@ -56,7 +57,7 @@ class SharedLog(ABC):
         self._position = 0
         self._logs: list[NodeLog] = []
         self._counts: list[Count] = []
-        self._trained = 0
+        self.trained = 0
         self._last_logs: dict[str, tuple[NodeLog, int]] = {}
         """The last log of each series, and how many steps this node had trained by then."""
 
@@ -81,7 +82,7 @@ class SharedLog(ABC):
 
     def begin_step(self) -> None:
         """Note that this node begins to train a step, which gives its next logs more weight."""
-        self._trained += 1
+        self.trained += 1
 
     def count(self, steps: Iterable[int], amounts: Mapping[str, float]) -> None:
         """Add the amounts of some of the job's ``steps`` together, given by their numbers, to the job's totals."""
@@ -105,17 +106,17 @@ class SharedLog(ABC):
             detail: Tells logs of one series and position apart. The entry's label is the series followed by this.
         """
         last, trained_before = self._last_logs.get(series, (None, 0))
-        weight = self._trained - trained_before
+        weight = self.trained - trained_before
         if last is not None and last.position == position:
             weight = weight or last.weight
         log = NodeLog(position, series + detail, dict(values), weight, dict(totals), self.is_direct(position))
-        self._last_logs[series] = log, self._trained
+        self._last_logs[series] = log, self.trained
         if self._on_leader is not None:
             self._logs.append(log)
 
     def is_own(self, position: int) -> bool:
         """Return whether this process alone has trained up to ``position``, so that the trainer's numbers are right."""
-        return not self._has_shared and self._trained == position - self.resumed_at
+        return not self._has_shared and self.trained == position - self.resumed_at
 
     def find_totals(self, position: int) -> dict[str, float]:
         """Return the job's totals after ``position`` steps. Until its end, they are estimates."""
