@@ -101,7 +101,7 @@ class TrainerLog(SharedLog):
     def _read_counters(self) -> dict[str, float]:
         """Return the numbers to which the trainer adds in each step, by the names of their totals."""
         trainer = self._trainer
-        counters = {_FLOS: trainer.current_flos, _INPUT_TOKENS: trainer.state.num_input_tokens_seen}
+        counters: dict[str, float] = {_FLOS: trainer.current_flos, _INPUT_TOKENS: trainer.state.num_input_tokens_seen}
         if isinstance(tokens := getattr(trainer, TRAINED_TOKENS, None), int):
             counters[_TRL_TOKENS] = tokens
         return counters
@@ -267,7 +267,7 @@ class TrainerLog(SharedLog):
         """Call ``on_log`` of the ``callbacks`` with an entry, while the trainer's counters show its step."""
         trainer = self._trainer
         state = trainer.state
-        handler = trainer.callback_handler
+        handler: Any = trainer.callback_handler
         control = self._requests if entry.position > self._joined_at else TrainerControl()
         epoch = entry.values.get("epoch")
         with (

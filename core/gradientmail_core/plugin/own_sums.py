@@ -43,7 +43,7 @@ class _Probe:
         return result is not None and size >= result
 
 
-_PROBES: Final = {kind: type(kind.__name__, (_Probe, kind), {}) for kind in (int, float)}
+_PROBES: Final[dict[type, type]] = {kind: type(kind.__name__, (_Probe, kind), {}) for kind in (int, float)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ class OwnSums:
         for name, probe in self._probes.items():
             reading = self._before[name]
             if reading.place.get(reading.key) is probe:
-                reading.place[reading.key] = probe.plain
+                reading.place[reading.key] = reading.value
         self._probes = {}
         self._before = {}
 
