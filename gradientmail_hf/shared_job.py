@@ -73,6 +73,7 @@ class SharedJob(TrainingMode):
     def after_join(self, access: HfAccess, node_name: str, progress: Progress | None) -> None:
         """Keep the job that the join has begun, and ask the run which of the script's weight copies are averages."""
         self._job = cast(TrainerJob, self._training.job)
+        self._job.log.repeats_results = self._job.evaluator.trusts_script
         self._access = access
         access.start_hooks.load_averages(self._job.driver.state)
 

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import torch
 from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback, TrainerControl
+from transformers.trainer_callback import ExportableState
 
 from gradientmail_core.job.log_history import Entry
 from gradientmail_core.plugin.attributes import replacing
@@ -35,7 +36,7 @@ class TrainerLog(SharedLog):
 
     The trainer logs at every step at which one machine would. Its log history gets this node's values at once, and the
     job's entry replaces them. Trackers and the console only get that entry. The results of evaluations are the same on
-    all nodes already, so they pass through the job's log only for a tracker run that other nodes may write to.
+    all nodes already, so only a tracker run that other nodes may write to waits for their entries.
 
     Args:
         samples: The size of the training data; 0 if it is unknown.
@@ -45,6 +46,9 @@ class TrainerLog(SharedLog):
         super().__init__(trainer.state.global_step)
         self._trainer = trainer
         self._samples = samples
+        self.repeats_results = False
+        """Whether the script's own callbacks get the results of other nodes' evaluations, too."""
+        self._evaluations: list[Entry] = []
         self._joined_at = self.resumed_at
         self._step_number = 0
         self._before_step: Mapping[str, float] = {}
@@ -135,7 +139,7 @@ class TrainerLog(SharedLog):
             return event(logs)
 
         series = (_EVALUATION if is_evaluation else _TRAINING) + first_name
-        totals = {} if is_evaluation else self._find_total_names(logs)
+        totals = self._find_total_names(logs)
         if series == _TRAINING_LOG and self._is_following:
             totals = {**self._last_total_names, **totals}
             self._complete(logs, totals)
@@ -241,27 +245,27 @@ class TrainerLog(SharedLog):
                 self._replay(entry, [self._trackers[tracker]])
 
     def show(self, entries: Sequence[Entry]) -> None:
-        """Put the entries of the training into the log history, and give them to the loggers and the console.
-
-        The console doesn't get those from before the join, and the script's loggers none that its checkpoint has.
-        """
-        entries = [entry for entry in entries if entry.label.startswith(_TRAINING)]
-        if not entries:
-            return
+        """Put the entries into the log history, and give them to the loggers and the console."""
+        entries = [entry for entry in entries if entry.label.startswith((_TRAINING, _EVALUATION))]
+        self._evaluations += [entry for entry in entries if entry.label.startswith(_EVALUATION)]
         history = self._trainer.state.log_history
-        history[:] = _insert_entries(history, entries)
+        history[:] = _insert_entries(history, [entry for entry in entries if entry.label.startswith(_TRAINING)])
+        _update_counts(history, self._evaluations)
 
         loggers = [callback for callback in find_loggers(self._trainer) if callback not in self._trackers.values()]
-        first_positions = [self._find_first_position(callback) for callback in loggers]
         for entry in entries:
-            pairs = zip(loggers, first_positions, strict=True)
-            self._replay(entry, [callback for callback, first in pairs if entry.position >= first])
+            self._replay(entry, [callback for callback in loggers if self._lacks(callback, entry)])
 
-    def _find_first_position(self, callback: TrainerCallback) -> int:
-        """Return the position of the first entry that a logger gets."""
-        if isinstance(callback, PrinterCallback | ProgressCallback):
-            return self._joined_at + 1 if self._joined_at else 0
-        return self.resumed_at + 1 if self.resumed_at and is_script_logger(callback) else 0
+    def _lacks(self, callback: TrainerCallback, entry: Entry) -> bool:
+        """Return whether a logger should get an entry, and doesn't get its values in another way."""
+        is_past = self._joined_at > 0 and entry.position <= self._joined_at
+        if is_past and isinstance(callback, PrinterCallback | ProgressCallback | ExportableState):
+            return False  # the console begins at the join, and the run restores a callback's state
+        is_own = is_script_logger(callback)
+        if is_own and self.resumed_at > 0 and entry.position <= self.resumed_at:  # it may append to a file
+            return False
+        # The job repeats earlier evaluations for all but the script's own callbacks.
+        return entry.label.startswith(_TRAINING) or (is_past and is_own and not self.repeats_results)
 
     def _replay(self, entry: Entry, callbacks: list[TrainerCallback]) -> None:
         """Call ``on_log`` of the ``callbacks`` with an entry, while the trainer's counters show its step."""
@@ -291,6 +295,15 @@ def _insert_entries(history: Sequence[dict[str, Any]], entries: Sequence[Entry])
     rows = [{**entry.values, "step": entry.position} for entry in entries]
     rows += [row for row in history if not is_replaced(row)]
     return sorted(rows, key=lambda row: (row.get("step", 0), "loss" not in row))  # the Trainer logs, then evaluates
+
+
+def _update_counts(history: Sequence[dict[str, Any]], evaluations: Sequence[Entry]) -> None:
+    """Give the rows of evaluations the job's counts of tokens, which are their integers. The scores stay."""
+    entries = {(entry.position, entry.label): entry for entry in evaluations}
+    for row in history:
+        for name in [] if "loss" in row else list(row):
+            if (entry := entries.get((row.get("step", 0), f"{_EVALUATION}{name}"))) is not None:
+                row.update({name: value for name, value in entry.values.items() if isinstance(value, int)})
 
 
 def _to_numbers(logs: Mapping[str, Any]) -> dict[str, Any]:

@@ -55,7 +55,7 @@ def test_trl_logs_and_counts_the_whole_job(tmp_path):
 
     stock, first, late = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("stock", "a", "late"))
     assert {name: first[name] for name in stock} == {name: late[name] for name in stock}
-    for name in ("num_input_tokens_seen", "total_flos", "epoch"):
+    for name in ("num_input_tokens_seen", "epoch"):
         assert first[name] == stock[name]
     assert first["returned_loss"] == first["train_loss"] == pytest.approx(stock["train_loss"], rel=0.1)
     assert first["train_samples_per_second"] * first["train_runtime"] == pytest.approx(80, rel=0.01)

@@ -61,7 +61,7 @@ class LogHistory:
         self.reached: dict[str, int] = {}
         self.seconds = 0.0
         self._totals = Totals()
-        self._last_totals: dict[str, float] = {}
+        self._last_totals: dict[str, tuple[int, float]] = {}
         self._open: dict[tuple[int, str], list[NodeLog]] = {}
         self._closed: set[tuple[int, str]] = set()
         self._written: dict[str, int] = {}
@@ -106,9 +106,11 @@ class LogHistory:
         for name, total in {name: total for log in logs for name, total in log.totals.items()}.items():
             if total in means:
                 amount = means[total] * position
-                if not self._totals.is_exact(total, position):  # a better estimate mustn't make a total fall
-                    amount = max(amount, self._last_totals.get(name, amount))
-                self._last_totals[name] = amount
+                last_position, last_amount = self._last_totals.get(name, (0, amount))
+                if position >= last_position:  # an evaluation's log may come late
+                    if not self._totals.is_exact(total, position):  # a better estimate mustn't make a total fall
+                        amount = max(amount, last_amount)
+                    self._last_totals[name] = position, amount
                 values[name] = round(amount) if isinstance(values[name], int) else amount
         return values
 
