@@ -165,7 +165,7 @@ class TrainerLog(SharedLog):
         if end is None:  # the job continues without this node
             return event(logs)
         if not self.is_own(end.position):
-            summary = {name: value for name, value in self._summarize(end).items() if name in logs or "_per_" in name}
+            summary = self._summarize(end)
             logs.update(summary)
             for row in self._trainer.state.log_history[-1:]:
                 row.update(summary)
@@ -206,7 +206,7 @@ class TrainerLog(SharedLog):
         else:
             samples = self._samples * args.num_train_epochs * steps / state.max_steps
 
-        summary = {"total_flos": state.total_flos, "num_input_tokens_seen": state.num_input_tokens_seen}
+        summary = {"total_flos": state.total_flos}
         if end.seconds and steps > 0:
             summary["train_runtime"] = end.seconds
             summary["train_samples_per_second"] = round(samples / end.seconds, 3)
