@@ -27,6 +27,7 @@ from gradientmail_core.protocol import gossip_records, job_records, keys, patter
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.copy_records import copy_record_key, encode_copy_record
 from gradientmail_core.protocol.description_record import Description
+from gradientmail_core.protocol.log_reports import Count, NodeLog, Report, report_key
 from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers
 from gradientmail_core.protocol.model_files import (
     FILE_NAMES,
@@ -320,6 +321,9 @@ def write_format_12():
     command = training_records.Command(paths={"OPTION": training_records.Content()})
     yield from list_fields("training.identity.evidence", json.loads(canonical_json(training_records.Evidence(command))))
     yield "training.is_guest"
+    yield f"key {report_key(0)}"
+    report = Report("a", "0", 1, 1, logs=(NodeLog(1, "", {}),), counts=(Count(0, 1, {}),))
+    yield from list_fields("report", json.loads(report.encode()))
 
 
 def _write_job_manifest():

@@ -251,12 +251,12 @@ class Node(NodeBase[Learner]):
             return
         if self._run.splits_work:
             await check_checkpoint(self._host, self._run, commits, checkpoint.run, self._checkpoint_step)
-        if checkpoint.run != self.run_id or len(checkpoint.state.counters) != len(commits):
-            self._host.emit(NodeWaiting("the loaded state is of another run: starting from the run's newest commits"))
-            return
-        if self._run.splits_work:  # unmerged steps are trained again, so the model must not have them already
+            # Unmerged steps are trained again, so the model must not have them already.
             step = self.run_view.newest_step
             self._host.emit(RunResumed(self.run_id, self._host.node, step, 0, len(commits)))
+            return
+        if checkpoint.run != self.run_id or len(checkpoint.state.counters) != len(commits):
+            self._host.emit(NodeWaiting("the loaded state is of another run: starting from the run's newest commits"))
             return
 
         merged_tokens = await read_merged_tokens(self._host, self._run, checkpoint.state, commits)
