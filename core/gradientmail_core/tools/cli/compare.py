@@ -22,7 +22,7 @@ from gradientmail_core.tools.compare.checks import judge
 from gradientmail_core.tools.compare.comparison import compare
 from gradientmail_core.tools.compare.machine import Command
 from gradientmail_core.tools.compare.protection import WRITE_ELSEWHERE, describe_denials, describe_protection
-from gradientmail_core.tools.compare.record import Record, find_all
+from gradientmail_core.tools.compare.record import LATECOMER, Record, find_all
 from gradientmail_core.tools.compare.row import Row
 from gradientmail_core.tools.console import console, write_json
 from gradientmail_core.utils.large_arrays import find_disk_directory
@@ -66,7 +66,8 @@ def compare_command(
     """Check on this computer that a training is shared right.
 
     Write a short training after `--`. It runs as it is, and then on two nodes, one of which is killed and replaced.
-    Both are repeated with the weights held still, where each step must have the same gradient.
+    One more starts after the end, and all must save the same tensors.
+    Both runs are repeated with the weights held still, where each step must have the same gradient.
     The exit code is 0 if both runs agree, 1 if they differ or fail, and 3 if something can't be judged.
 
     Example: `gradientmail compare -- python train.py --max_steps 60`
@@ -125,8 +126,10 @@ def compare_command(
 def _list_warnings(shared: Sequence[Record]) -> list[str]:
     """Return the warnings that the machines have logged, as sentences and without repetitions.
 
-    Warnings count as the same if they differ only in words with a digit or a slash, such as node names and paths.
+    Warnings count as the same if they differ only in words with a digit or a slash, such as node names and paths. The
+    latecomer's are left out: they only say that the training had finished.
     """
+    shared = [record for record in shared if record.name != LATECOMER]
     texts = {re.sub(r"\S*[\d/]\S*", "", event.text): event.text for event in find_all(shared, "warning")}
     return [f"{text[:1].upper()}{text[1:].rstrip('.')}." for text in texts.values()]
 

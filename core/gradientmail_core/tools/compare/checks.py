@@ -9,9 +9,20 @@ from itertools import zip_longest
 from typing import Final
 
 from gradientmail_core.tools.compare.file_checks import check_best, check_files, find_unnamed_best
+from gradientmail_core.tools.compare.final_files import check_final_files
 from gradientmail_core.tools.compare.gradients import check_gradients
 from gradientmail_core.tools.compare.loss_checks import check_loss, check_scores
-from gradientmail_core.tools.compare.record import Event, Record, Runs, are_close, count_samples, find_all
+from gradientmail_core.tools.compare.printed_means import find_partial_sum
+from gradientmail_core.tools.compare.record import (
+    LAST,
+    LATECOMER,
+    Event,
+    Record,
+    Runs,
+    are_close,
+    count_samples,
+    find_all,
+)
 from gradientmail_core.tools.compare.row import OWN_COUNTER, REPORT, STOPPED, Row
 
 KILLED: Final = -9
@@ -37,6 +48,8 @@ def judge(moving: Runs, still: Runs | str) -> list[Row]:
         moving: The runs in which the weights train as usual.
         still: The runs with the weights held still, or a text that says why there are none.
     """
+    latecomer_rows = [_check_latecomer(record, moving) for record in moving.shared if record.name == LATECOMER]
+    moving = moving.drop_failed_latecomer()
     rows = check_ends(moving)
     if rows[-1].reason:
         return [*rows, Row.skip("all other rows", "the run has failed")]
@@ -62,8 +75,11 @@ def judge(moving: Runs, still: Runs | str) -> list[Row]:
         still_sharing = _check_sharing(still.shared)
         if still_sharing.reason:
             sharing = still_sharing
-        unnamed_best = find_unnamed_best(still.stock)
-    return [*rows, unnamed_best or check_best(moving), check_files(moving), sharing, _check_merges(moving.shared)]
+        unnamed_best = find_unnamed_best(moving.stock, still.stock)
+    if partial_sum := find_partial_sum(moving):
+        rows.append(partial_sum)
+    rows += [unnamed_best or check_best(moving), check_final_files(moving), check_files(moving)]
+    return [*rows, *latecomer_rows, sharing, _check_merges(moving.shared)]
 
 
 def check_ends(runs: Runs) -> list[Row]:
@@ -106,10 +122,21 @@ def _check_exits(runs: Runs) -> Row:
     failed = (crashed or hung)[0]
     step = max((batch.step for batch in failed.find("batch")), default=0)
     problem = f"exits with {failed.code}" if failed.code else "hangs"
-    remedy = "Its last output:"
+    remedy = failed.explain_failure()
     if failed.code == KILLED or re.search("out of memory|already in use", failed.output):
         remedy = f"If two nodes don't fit on this computer, pass --take-turns. {remedy}"
-    return row.reject(f"Machine '{failed.name}' {problem}.", f"{remedy}\n\n{failed.output}", step)
+    return row.reject(f"Machine '{failed.name}' {problem}.", remedy, step)
+
+
+def _check_latecomer(latecomer: Record, runs: Runs) -> Row:
+    """Check that the machine that started after the end, on an empty disk, has exited with 0."""
+    row = Row("start after the end", "", "hangs" if latecomer.code is None else f"exits with {latecomer.code}")
+    if latecomer.code == 0:
+        return row
+    remedy = "It trains nothing, so the code after the training must do without what the steps set or save."
+    if runs.stock.find("loop"):
+        remedy += " Or name that in split(), with best=, keep= or state=."
+    return row.reject(f"Machine '{LATECOMER}' {row.shared}. {latecomer.explain_failure()}", f"\n\n{remedy}")
 
 
 def _check_finished_trainings(runs: Runs) -> Row:
@@ -128,9 +155,9 @@ def _check_finished_trainings(runs: Runs) -> Row:
 def _check_sharing(shared: Sequence[Record]) -> Row:
     """Check that every machine, including the late one, has trained a batch. Otherwise the row can't be judged.
 
-    The ``latecomer``, which starts only after the end, doesn't count.
+    The machines that start at the end or after it don't count.
     """
-    shared = [record for record in shared if record.name != "latecomer"]
+    shared = [record for record in shared if record.name not in (LAST, LATECOMER)]
     count = sum(bool(record.find("batch")) for record in shared)
     row = Row("machines that trained", "1", str(count))
     if count < len(shared) or shared[-1].name != "late":

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -84,9 +84,10 @@ def compare(command: Command, folder: Path, timeout: float, *, takes_turns: bool
         is_crowded = takes_turns or find_reason_for_turns(stock, folder, command.keeps_files, fleets=2)
         still_future = None if is_crowded else thread.submit(make_still_runs)
         how = "They take turns, so merges aren't tried." if takes_turns else "One is killed and replaced."
+        fleet = replace(TURNS if takes_turns else Fleet(), has_latecomer=True)
         with _show_phase(f"2/3 Sharing it between two nodes. {how}") as show:
-            moving = Runs(stock, run_shared(command, folder / "shared", TURNS if takes_turns else Fleet(), stock, show))
-        if check_ends(moving)[-1].reason:
+            moving = Runs(stock, run_shared(command, folder / "shared", fleet, stock, show))
+        if check_ends(moving.drop_failed_latecomer())[-1].reason:
             return Comparison(moving, "The shared run has failed.", takes_turns)
         if not command.keeps_files:
             shutil.rmtree(folder / "shared", ignore_errors=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 from gradientmail_core.tools.compare.project_copy import ProjectCopy
 from gradientmail_core.tools.compare.protection import Protection
 from gradientmail_core.tools.compare.record import SavedFile
-from gradientmail_core.tools.compare.saved_tensors import digest_tensors
+from gradientmail_core.tools.compare.saved_tensors import read_file
 
 
 class Disk:
@@ -53,7 +53,7 @@ class Disk:
         for path, time in sorted(set(_list_files(self.root)) - self._copied):
             if path.suffix not in (".pyc", ".lock"):
                 if (path, time) not in self._saved:
-                    self._saved[path, time] = SavedFile(time, digest_tensors(path), path.stat().st_size)
+                    self._saved[path, time] = read_file(path)
                 files[os.path.relpath(path, self.cwd)] = self._saved[path, time]
         return files
 

@@ -9,9 +9,10 @@ from functools import partial
 from typing import Final
 
 from gradientmail_core.tools.compare.record import Event, Record, Runs, are_close, find_all
-from gradientmail_core.tools.compare.row import OWN_COUNTER, REPORT, STOPPED, Row
+from gradientmail_core.tools.compare.row import HAND_OVER, OWN_COUNTER, REPORT, STOPPED, Row
 
 SAVE_AT_END: Final = "Let the trainer keep the best model, and save the final one after the training."
+NAME_BEST: Final = 'Name the variable of the best score, as in split(..., best="best_loss").'
 
 
 def check_best(runs: Runs) -> Row:
@@ -27,6 +28,7 @@ def check_best(runs: Runs) -> Row:
     label = "as scored" if stock_validated else "final"
     row = Row("best and saved weights", label, label)
     wrong = replace(row, shared="others")
+    remedy = HAND_OVER if stock.find("loop") else SAVE_AT_END
 
     stock_best = _verify_scores(stock, stock.find("evaluation"))
     if not all(stock_best.values()):
@@ -37,7 +39,7 @@ def check_best(runs: Runs) -> Row:
     result_paths = [
         path
         for path, file in stock.files.items()
-        if not _is_numbered(path) and _holds_weights(file.tensors, [*stock_validated, *stock.find("end")])
+        if not is_numbered(path) and holds_weights(file.tensors, [*stock_validated, *stock.find("end")])
     ]
     for record in runs.survivors:
         verified = _verify_scores(record, evaluations)
@@ -48,7 +50,7 @@ def check_best(runs: Runs) -> Row:
                 reason = f"On '{record.name}', {path or 'the model'} lacks the weights that got its score."
                 return wrong.reject(reason, REPORT)
         for path in sorted(record.files.keys() & result_paths):
-            if _holds_weights(record.files[path].tensors, [*validated, *record.find("end")]):
+            if holds_weights(record.files[path].tensors, [*validated, *record.find("end")]):
                 continue
             # A loop's own validation isn't seen, and its best epoch needn't be the last, as in the stock run.
             if not evaluations and record.files[path].time < record.find("end")[-1].time:
@@ -58,44 +60,38 @@ def check_best(runs: Runs) -> Row:
                 reason = f"Each machine has saved other weights in {path}, and their scores weren't seen."
                 return wrong.doubt(reason, "Evaluate the file that you keep.")
             reason = f"On '{record.name}', {path} has weights that are neither scored nor final."
-            return wrong.reject(reason, SAVE_AT_END, _find_batch(record, path).step)
+            return wrong.reject(reason, remedy, _find_batch(record, path).step)
 
     # After the training, a name with digits is no checkpoint's. It has a date, for example, or a model's name.
     stock_finals = _find_final_models(stock, stock_validated)
     for record in runs.survivors:
         lacking = stock_finals - _find_final_models(record, validated)
         for path in _list_final_files(record):
-            if _mask_numbers(path) in lacking:
+            if mask_numbers(path) in lacking:
                 reason = f"On '{record.name}', {path} has weights that are neither scored nor final."
-                return wrong.reject(reason, SAVE_AT_END, record.find("end")[-1].step)
-
-    # A script may save a converted model, or an average. PyTorch's files may also hold a machine's own optimizer.
-    trained_tensor_count = len(set(stock.find("end")[-1].weights))
-    for path in sorted(stock.files.keys() - result_paths):
-        is_final = not _is_numbered(path) and stock.files[path].time > stock.find("batch")[-1].time
-        versions = {record.files[path].tensors for record in runs.survivors if path in record.files}
-        has_enough_tensors = 1 < trained_tensor_count <= len(stock.files[path].tensors)
-        is_model = path.endswith(".safetensors") or ("optim" not in path and has_enough_tensors)
-        if is_model and is_final and len(versions) > 1:
-            reason = f"Each machine has saved other weights in {path}, and they aren't the trained ones."
-            return Row(row.name, "", "unequal").doubt(reason, "Evaluate the file that you keep.")
+                return wrong.reject(reason, remedy, record.find("end")[-1].step)
 
     has_final = any(stock_finals & _find_final_models(record, validated) for record in runs.survivors)
     return row if stock_best or result_paths or has_final else Row.skip(row.name, "none recognized")
 
 
-def find_unnamed_best(still: Record) -> Row | None:
-    """Detect a hand-written loop that saves its best model without passing ``best=`` to ``split``.
+def find_unnamed_best(moving: Record, still: Record) -> Row | None:
+    """Detect a hand-written loop that saves or copies its best model without passing ``best=`` to ``split``.
 
     Still weights never beat their first score, so such a file is last written in the first half of the training. A
-    checkpoint at any fixed interval is saved in the second half, too.
+    checkpoint at any fixed interval is saved in the second half, too. A copy in memory shows by the steps at which
+    only moving weights are copied.
 
     Args:
+        moving: The record of the normal stock run.
         still: The record of the stock run whose weights were held still.
 
     Returns:
-        A row that can't be judged, or None if there is no such file.
+        A row that can't be judged, or None if there is no such file or copy.
     """
+    row = Row("best and saved weights", "", "score unnamed")
+    problem = "only with a better score, but a late machine has no earlier one."
+    saves = [_find_batch(moving, path) for path in moving.files.keys() - still.files.keys()]
     for loop in still.find("loop without names"):
         training = still.select(loop.training)
         batches = training.find("batch")
@@ -103,11 +99,14 @@ def find_unnamed_best(still: Record) -> Row | None:
             continue
         for path, file in sorted(still.files.items()):
             is_early = batches[0].time < file.time < batches[len(batches) // 2].time
-            if is_early and not _is_numbered(os.path.basename(path)) and _holds_weights(file.tensors, [loop]):
-                return Row("best and saved weights", "", "score unnamed").doubt(
-                    f"The loop seems to save {path} only with a better score, but a late machine has no earlier one.",
-                    'Name the variable of the best score, as in split(..., best="best_loss").',
-                )
+            if is_early and not is_numbered(os.path.basename(path)) and holds_weights(file.tensors, [loop]):
+                return row.doubt(f"The loop seems to save {path} {problem}", NAME_BEST)
+
+        # A file with its own name for each better score is harmless: a late machine only saves one more.
+        extra = Counter(copy.step for copy in moving.select(loop.training).find("copy"))
+        extra -= Counter(event.step for event in (*training.find("copy"), *saves) if event.training == loop.training)
+        if extra and min(extra) <= batches[-1].step:
+            return row.doubt(f"The loop seems to copy its model {problem}", NAME_BEST, min(extra))
     return None
 
 
@@ -133,16 +132,16 @@ def check_files(runs: Runs) -> Row:
         is_changed = path in inherited and late.files.get(path) not in (None, inherited[path])
         if is_changed and frozenset() < inherited[path].tensors <= late.files[path].tensors:
             continue  # with accumulation, Lightning saves the checkpoint that it resumes once more
-        if is_changed and _is_numbered(path) and (0, 0) < (batch.training, batch.step) < joined_at:
+        if is_changed and is_numbered(path) and (0, 0) < (batch.training, batch.step) < joined_at:
             # A result that came after the restart gives its checkpoint the weights that were scored.
-            checkpoint = path if _is_numbered(os.path.basename(path)) else os.path.dirname(path)
+            checkpoint = path if is_numbered(os.path.basename(path)) else os.path.dirname(path)
             evaluations = (event for event in find_all(shared, "evaluation") if event.step == batch.step)
-            if not _holds_weights(_collect_tensors(late, checkpoint), evaluations):
+            if not holds_weights(_collect_tensors(late, checkpoint), evaluations):
                 return row.reject(f"The replacement has written {path} again.", OWN_COUNTER, batch.step)
 
     # No file may be missing. Names with a time or a score differ between any two runs, so they are masked.
     stock_parts, shared_parts = (
-        {part for path in run for part in _mask_numbers(path).split("/")} for run in (stock.files, saved)
+        {part for path in run for part in mask_numbers(path).split("/")} for run in (stock.files, saved)
     )
     mask = partial(_mask_folders, stock_parts & shared_parts)
     missing = Counter(map(mask, paths)) - Counter(map(mask, saved))
@@ -150,7 +149,7 @@ def check_files(runs: Runs) -> Row:
         if path not in saved and mask(path) in missing:
             if runs.is_stopped:
                 return row.doubt(*STOPPED)
-            remedy = OWN_COUNTER if _is_numbered(path) else "Check the condition under which your script writes it."
+            remedy = OWN_COUNTER if is_numbered(path) else "Check the condition under which your script writes it."
             return row.reject(f"No machine has saved {path}.", remedy, _find_batch(stock, path).step)
     return row if stock.files else Row.skip(row.name)
 
@@ -167,7 +166,7 @@ def _verify_scores(record: Record, evaluations: Sequence[Event]) -> dict[str, bo
         with_score = [
             event for event in evaluations if any(are_close([score], [value]) for value in event.metrics.values())
         ]
-        verified[path] = _holds_weights(tensors, with_score)
+        verified[path] = holds_weights(tensors, with_score)
     return verified
 
 
@@ -190,11 +189,11 @@ def _find_final_models(record: Record, validated: Sequence[Event]) -> set[str]:
     """
     models = [*validated, *record.find("end")]
     return {
-        _mask_numbers(path) for path in _list_final_files(record) if _holds_weights(record.files[path].tensors, models)
+        mask_numbers(path) for path in _list_final_files(record) if holds_weights(record.files[path].tensors, models)
     }
 
 
-def _holds_weights(tensors: Iterable[int], events: Iterable[Event]) -> bool:
+def holds_weights(tensors: Iterable[int], events: Iterable[Event]) -> bool:
     """Return whether the checksums in ``tensors`` include all weights of at least one of the ``events``."""
     return any(event.weights and {*event.weights}.issubset(tensors) for event in events)
 
@@ -210,9 +209,9 @@ def _is_inside(path: str, folder: str) -> bool:
     return f"{path}/".startswith(f"{folder}/")
 
 
-def _is_numbered(path: str) -> bool:
+def is_numbered(path: str) -> bool:
     """Return whether a path contains a digit, as a checkpoint's with its step does."""
-    return _mask_numbers(path) != path
+    return mask_numbers(path) != path
 
 
 def _mask_folders(common: set[str], path: str) -> str:
@@ -220,10 +219,10 @@ def _mask_folders(common: set[str], path: str) -> str:
 
     Loggers name their folders at random, so only names that both runs have are kept.
     """
-    *folders, name = _mask_numbers(path).split("/")
+    *folders, name = mask_numbers(path).split("/")
     return "/".join([*(folder if folder in common else "#" for folder in folders), name])
 
 
-def _mask_numbers(path: str) -> str:
+def mask_numbers(path: str) -> str:
     """Replace each word with a digit by ``#``, so that ``checkpoint-20`` becomes ``checkpoint-#``."""
     return re.sub(r"[A-Za-z]*\d[A-Za-z\d]*", "#", path)

@@ -17,8 +17,8 @@ from gradientmail_core.tools.compare import room
 from gradientmail_core.tools.compare.disk import Disk
 from gradientmail_core.tools.compare.machine import Command, Machine
 from gradientmail_core.tools.compare.protection import WRITE_ELSEWHERE, describe_denials
-from gradientmail_core.tools.compare.record import Event, Record
-from gradientmail_core.tools.compare.startup.gradientmail_observer.recorder import CALLED, JOINED, POLL_SECONDS
+from gradientmail_core.tools.compare.record import LAST, LATECOMER, Event, Record
+from gradientmail_core.tools.compare.startup.gradientmail_observer.recorder import CALLED, JOINED, POLL_SECONDS, STOPPED
 from gradientmail_core.utils.number_formatting import format_duration
 
 Show: TypeAlias = Callable[[str], None]
@@ -37,6 +37,11 @@ STILL_PAUSE: Final = 0.03
 """The pause with still weights. They need no merge, but the other machine must get a chance to claim a step."""
 TIMED_STEPS: Final = 5
 """The first steps are slower, so the length of the stock run is estimated only after these."""
+LAST_STEPS: Final = 6
+"""The steps that are left when the last machine is called.
+
+Two stopped machines finish one each, and the job's last step may prove nothing.
+"""
 SAVE_LESS: Final = "Or let the script keep fewer checkpoints."
 ENDS_AT_ONCE: Final = (
     "The script ends without training if it finds its own earlier files, so the replacement got a fresh disk. "
@@ -57,6 +62,7 @@ class Fleet:
         keeps_disk: Whether ``late`` gets the files of the machine that it replaces.
         share: The fraction of the steps after which ``late`` starts.
         training: The index of the script's training in which that happens.
+        has_last: Whether all machines are stopped shortly before the script's last step, and ``last`` takes over.
         has_latecomer: Whether one more machine starts after all others have ended.
         leaves_gaps: Whether machines with still weights skip some steps, as if a partner had trained them.
     """
@@ -66,6 +72,7 @@ class Fleet:
     keeps_disk: bool = True
     share: float = 0.4
     training: int = 0
+    has_last: bool = False
     has_latecomer: bool = False
     leaves_gaps: bool = False
 
@@ -145,9 +152,8 @@ def _require_training(record: Record) -> None:
     denials = describe_denials(record)
     advice = f"\n\n{denials} {WRITE_ELSEWHERE}" if denials else ""
     if record.code:
-        raise GradientMailError(
-            f"The command exits with {record.code} before anything is shared:\n\n{record.output}{advice}"
-        )
+        error = record.crash or record.output
+        raise GradientMailError(f"The command exits with {record.code} before anything is shared:\n\n{error}{advice}")
     if not record.find("batch") or not record.find("end"):
         raise GradientMailError(
             "The command has ended, and no whole training was seen.",
@@ -173,6 +179,9 @@ def run_shared(
     """
     stock_batches = stock.find("batch")
     steps = [batch.step for batch in stock_batches if batch.training == stock_batches[0].training + fleet.training]
+    calls_at = steps[int(fleet.share * len(steps))]
+    last_training = len(stock.find("end")) - 1
+    last_call = _choose_last_call(stock, calls_at if last_training == fleet.training else 0) if fleet.has_last else 0
     nodes_before = 2 if fleet.has_partner else 1
     nodes_after = nodes_before if fleet.signal else nodes_before + 1
     common_orders = {
@@ -181,6 +190,8 @@ def run_shared(
         "nodes": (nodes_before, nodes_after),
         "leaves_gaps": fleet.leaves_gaps,
         "drops_optimizers": room.drops_optimizers(stock, command.keeps_files),
+        "last_call_at": last_call,
+        "last_call_in": last_training,
     }
     patience = LEASE_TIMEOUT + 2 * (time.time() - stock.events[0].time)
     machines: list[Machine] = []
@@ -188,10 +199,19 @@ def run_shared(
     def start(name: str, disk: Disk | None = None, **orders: object) -> Machine:
         """Start a machine, by default on a new disk. It is killed when the run ends."""
         disk = disk or command.make_disk(folder / f"disk-{name}", stock.needed_copies)
-        machine = Machine(command, folder / name, disk, **common_orders, **orders)
+        machine = Machine(command, folder / name, disk, **(common_orders | orders))
         machines.append(machine)
         stack.callback(machine.end)
         return machine
+
+    def start_after_all(name: str, **orders: object) -> None:
+        """Start a machine on a new disk, when all others have ended. Their disks make room for it."""
+        for machine in machines:
+            machine.end()
+        if not command.keeps_files:
+            for machine in machines:
+                shutil.rmtree(machine.disk.root, ignore_errors=True)
+        start(name, last_call_at=0, **orders)
 
     def find_last_activity() -> float:
         """Return the time of the newest event of any machine, or that of the start."""
@@ -204,12 +224,13 @@ def run_shared(
         first = start(
             "first",
             calls_in=fleet.training,
-            calls_at=steps[int(fleet.share * len(steps))],
+            calls_at=calls_at,
             counts_from_start=stock.find("begin")[fleet.training].start is None,
             is_replaced=bool(fleet.signal),
         )
         late = None
         is_late_called = False
+        is_last_called = False
         started_at = time.time()
 
         while time.time() < patience + find_last_activity():
@@ -220,16 +241,26 @@ def run_shared(
             if not is_late_called and first.find("call"):
                 is_late_called = True
                 if fleet.signal:
-                    first.send(Signals[fleet.signal])
+                    first.stop(Signals[fleet.signal])
                 (folder / CALLED).touch()
-            is_first_gone = is_late_called and bool(fleet.signal) and codes[first] is not None
-            if is_first_gone:
-                first.end()
-                del codes[first]
+
+            # So does any machine that has come near the end.
+            if not is_last_called and any(machine.find("last call") for machine in machines):
+                is_last_called = True
+                for machine in machines:
+                    if not machine.has_ended:
+                        machine.stop(Signals.SIGTERM)
+                (folder / STOPPED).touch()
+
+            for machine in machines:
+                if machine.is_stopped and codes[machine] is not None:
+                    machine.end()
+                    del codes[machine]
+            is_first_gone = first not in codes
 
             if late is None and is_late_called and (is_first_gone or not fleet.signal):
                 late = start("late", first.disk if is_first_gone and fleet.keeps_disk else None, is_late=True)
-            elif late is not None and codes[late] == 0 and not (folder / JOINED).exists():
+            elif late is not None and codes.get(late) == 0 and not (folder / JOINED).exists():
                 # The late machine has exited without joining. On the first one's disk, it gets a second try.
                 if late.disk is not first.disk:
                     (folder / JOINED).touch()  # or the partner would wait for it
@@ -238,11 +269,24 @@ def run_shared(
                 (folder / "late").rename(folder / "late-on-first-disk")
                 late = start("late", is_late=True)
                 late.events.append(Event(kind="warning", rank=0, time=time.time(), training=0, text=ENDS_AT_ONCE))
+            elif is_last_called and not codes:
+                start_after_all(LAST, nodes=(1, 1), leaves_gaps=False)
             elif fleet.has_latecomer and machines[-1] is late and set(codes.values()) == {0}:
-                start("latecomer")
+                start_after_all(LATECOMER)
             elif any(codes.values()) or None not in codes.values():  # one has failed, or all have ended
                 break
     return [machine.end() for machine in machines]
+
+
+def _choose_last_call(stock: Record, late_call: int) -> int:
+    """Return the step of the script's last training at which the last machine is called; 0 if it is too short.
+
+    Args:
+        late_call: The step of that training at which the late machine is called, or 0.
+    """
+    training = stock.select(stock.find("end")[-1].training)
+    steps = sorted({batch.step for batch in training.find("batch") if batch.step > late_call})
+    return steps[-LAST_STEPS] if len(steps) >= 2 * LAST_STEPS else 0
 
 
 def _watch_and_pause(machines: Sequence[Machine], show: Show) -> None:
@@ -254,7 +298,7 @@ def _watch_and_pause(machines: Sequence[Machine], show: Show) -> None:
     for machine in machines:
         for event in machine.find("stop"):
             raise GradientMailError(event.reason)
-    room.require_disk(machines[0].disk.root, 0, "The comparison", SAVE_LESS)
+    room.require_disk(machines[-1].disk.root, 0, "The comparison", SAVE_LESS)
 
     last_batches = {
         Path(machine.orders.folder).name: machine.find("batch")[-1:] for machine in machines if not machine.has_ended

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from gradientmail_core.tools.compare.record import Event, Record, Runs, count_samples, find_all
+from gradientmail_core.tools.compare.record import LAST, Event, Record, Runs, count_samples, find_all
 from gradientmail_core.tools.compare.row import REPORT, Row
 
 TOLERANCE: Final = 1e-4
@@ -24,6 +24,7 @@ LEAST_PROVEN: Final = 0.5
 """The share of the steps that must be equal and not zero. GRPO has a zero gradient whenever its rewards tie."""
 
 GO_BY_STEP: Final = "Compute it from the trainer's step or loader.position, or train this script on one machine."
+HAND_OVER_STATE: Final = "Or hand the object that keeps it to split(..., state=[teacher])."
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,10 +172,17 @@ def _explain_wrong_steps(row: Row, wrong: Sequence[Step], stock: dict[int, Step]
         if step.samples == stock[step.number].samples:
             distance = measure_distance(step, stock[step.number])
             effect = f"its gradient is off by {100 * distance:.2g} %" if distance < 0.99 else "makes another update"
+            if {other.machine for other in wrong} == {LAST}:
+                return row.reject(
+                    f"Machine '{LAST}', which joins near the end, has the stock run's batch, but {effect}. So it has "
+                    "missed something that the script does once, as under `if epoch == 8`.",
+                    "Test `epoch >= 8` instead, and likewise for a step.",
+                    step.number,
+                )
             return row.reject(
                 f"Machine '{step.machine}' has the stock run's batch, but {effect}. So the step uses something that "
                 "earlier steps have left, such as a counter, a memory bank, a teacher or a generator of your own.",
-                GO_BY_STEP,
+                f"{GO_BY_STEP} {HAND_OVER_STATE}" if runs.stock.find("loop") else GO_BY_STEP,
                 step.number,
             )
 
@@ -183,7 +191,7 @@ def _explain_wrong_steps(row: Row, wrong: Sequence[Step], stock: dict[int, Step]
         reason = "The stock run resumes with other batches. Lightning, for example, repeats the first of an epoch."
         return row.doubt(reason, "Compare without the checkpoint.", first.number)
     has_same_sizes = all(len(step.samples) == len(stock[step.number].samples) for step in wrong)
-    if has_same_sizes and _is_reordered(count_samples([runs.stock]), count_samples(runs.survivors)):
+    if has_same_sizes and _is_reordered(count_samples([runs.stock]), _count_samples_once(runs.shared)):
         reason = "The batches have another order, so the sampler or dataset remembers its earlier epochs."
         remedy = "That is harmless if it only shuffles one list again, but not if it goes by this machine's losses."
         return row.doubt(reason, remedy, first.number)
@@ -192,6 +200,15 @@ def _explain_wrong_steps(row: Row, wrong: Sequence[Step], stock: dict[int, Step]
         "something that differs between machines, such as a count of its calls.",
         "Make a batch depend only on its indices, the epoch and the global random generators.",
         first.number,
+    )
+
+
+def _count_samples_once(shared: Sequence[Record]) -> Counter[int]:
+    """Count the machines' samples. A step that a replacement has trained again counts only there."""
+    batches = [(record.name, batch) for record in shared for batch in record.find("batch")]
+    owners = {(batch.step, batch.shift): name for name, batch in batches}
+    return Counter(
+        sample for name, batch in batches if owners[batch.step, batch.shift] == name for sample in batch.samples
     )
 
 

@@ -18,11 +18,18 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.launcher.process import STARTUP
 from gradientmail_core.session.runtime.environment_variables import LAUNCHED
 from gradientmail_core.tools.compare.caches import prepare_caches
+from gradientmail_core.tools.compare.crash import summarize_crash
 from gradientmail_core.tools.compare.disk import Disk
 from gradientmail_core.tools.compare.limits import count_processors
 from gradientmail_core.tools.compare.protection import DENIAL, Protection, can_enforce
 from gradientmail_core.tools.compare.record import Event, Record
-from gradientmail_core.tools.compare.startup.gradientmail_observer.recorder import EVENTS, ORDERS, RUNNING, Orders
+from gradientmail_core.tools.compare.startup.gradientmail_observer.recorder import (
+    EVENTS,
+    ORDERS,
+    OUTPUT,
+    RUNNING,
+    Orders,
+)
 from gradientmail_core.utils.user_text import ENV_PREFIX
 
 VARIABLES: Final = {
@@ -97,6 +104,8 @@ class Machine:
             orders |= {"is_still": True, "drops_optimizers": command.still_trainings == 1 and not command.keeps_files}
         self.orders = Orders(str(folder), str(disk.root), str(disk.original), os.getpid(), writable, **orders)
         self.events: list[Event] = []
+        self.is_stopped = False
+        """Whether the comparison has stopped it on purpose, to start another in its place."""
         self._read_bytes = 0
         self._trainings_by_rank = Counter[int]()
         self._record: Record | None = None
@@ -111,7 +120,7 @@ class Machine:
         # An argument with an absolute path into the project gets the copy's path instead.
         project_path = re.compile(rf"(^|(?<==)){re.escape(str(disk.original))}(?=/|$)")
         words = [command.words[0], *(project_path.sub(lambda _: str(disk.cwd), word) for word in command.words[1:])]
-        with (folder / "output.txt").open("w") as output:
+        with (folder / OUTPUT).open("w") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             variables = self._make_environment(command.environment)
             start = command.start or disk.protection.start
@@ -172,6 +181,11 @@ class Machine:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, signal_number)
 
+    def stop(self, signal_number: int) -> None:
+        """Send a signal that ends the machine. Its record then says that it was replaced."""
+        self.is_stopped = True
+        self.send(signal_number)
+
     def end(self) -> Record:
         """Kill the machine's remaining processes, and return the record of its events, output and saved files.
 
@@ -185,11 +199,12 @@ class Machine:
             self._process.wait()
             self._temporary.unlink(missing_ok=True)
 
-            lines = (self._folder / "output.txt").read_text("utf-8", "replace").strip().splitlines()
+            whole_output = (self._folder / OUTPUT).read_bytes()
+            lines = whole_output.decode(errors="replace").strip().splitlines()
             output = "\n".join(lines[-OUTPUT_LINES:])
             needs_files = not self.orders.is_still or self.find("loop without names")
             files = self.disk.read_saved() if code is not None and needs_files else {}
-            is_replaced = self.orders.is_replaced and bool(self.find("call"))
+            is_replaced = self.is_stopped or (self.orders.is_replaced and bool(self.find("call")))
             denials = [line.strip() for line in lines if self.disk.protection.is_enforced and DENIAL.search(line)]
             self._record = Record(
                 self._folder.name,
@@ -201,6 +216,8 @@ class Machine:
                 self.orders.disk,
                 denial="".join(denials[-1:]),
                 copied_bytes=self.disk.copied_bytes,
+                whole_output=whole_output,
+                crash=summarize_crash("\n".join(lines), str(self.disk.cwd)) if code else "",
             )
         return self._record
 

@@ -7,10 +7,14 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 TOLERANCE: Final = 1e-5
 """The relative difference up to which rates and scores are equal. They may have passed through fp32."""
+LAST: Final = "last"
+"""The name of the machine that takes over for the last steps."""
+LATECOMER: Final = "latecomer"
+"""The name of the machine that starts after the end."""
 
 Event: TypeAlias = SimpleNamespace
 """One thing that the observer has logged in a machine's process.
@@ -20,6 +24,14 @@ module ``gradientmail_observer.recorder`` lists the kinds.
 """
 
 
+class SavedTensor(NamedTuple):
+    """A tensor in a file, with the keys that lead to it, such as ``average.0.weight``, and the CRC-32 of its values."""
+
+    name: str
+    shape: tuple[int, ...]
+    checksum: int
+
+
 @dataclass(frozen=True, slots=True)
 class SavedFile:
     """A file that a machine has written: its modification time, the checksums of its tensors, and its size in bytes."""
@@ -27,6 +39,10 @@ class SavedFile:
     time: float
     tensors: frozenset[int] = frozenset()
     size: int = 0
+    common_tensors: frozenset[SavedTensor] = frozenset()
+    """The tensors that all machines should agree on: no optimizer's state, random state or single number."""
+    unread_checksum: int | None = None
+    """The checksum of its bytes, if it may hold tensors in an unknown format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +71,13 @@ class Record:
     copied_bytes: int = 0
     needed_copies: frozenset[Path] = frozenset()
     """The files and folders that had to be copied, because the command failed with a link or without them."""
+    whole_output: bytes = b""
+    crash: str = ""
+    """The error with which its script has failed, and the line that raised it, if a traceback shows them."""
+
+    def explain_failure(self) -> str:
+        """Return the part of the output that says why the machine has failed."""
+        return self.crash or f"Its last output:\n\n{self.output}"
 
     def find(self, kind: str) -> list[Event]:
         """Return the events of a kind: the batches of all ranks, and otherwise those of rank 0."""
@@ -94,6 +117,10 @@ class Runs:
         early_ends += [end for end in find_all(self.survivors, "end") if end.step < last_steps[end.training]]
         evaluated = {(event.training, event.step) for event in self.stock.find("evaluation")}
         return any((end.training, end.step) in evaluated for end in early_ends)
+
+    def drop_failed_latecomer(self) -> "Runs":
+        """Return these runs without a machine that started after the end and failed, so that the rest can be judged."""
+        return replace(self, shared=[record for record in self.shared if record.name != LATECOMER or record.code == 0])
 
     def split(self) -> list["Runs"]:
         """Return one ``Runs`` for each training that the stock run has ended, with only that training's events."""

@@ -5,6 +5,10 @@ from typing import Final, Literal, Self
 
 REPORT: Final = "Don't share this script yet, and report this to GradientMail with the result of --json."
 OWN_COUNTER: Final = "Go by the trainer's step or loader.position, not by a counter of your own."
+HAND_OVER: Final = (
+    "Hand the object that keeps them, such as a moving average, to split(..., state=[average]). "
+    'For a best model, name its score: split(..., best="best_loss").'
+)
 STOPPED: Final = ("Early stopping has ended a run, which depends on its scores.", "Turn it off for the comparison.")
 """The reason and the remedy for a row that early stopping keeps from being judged."""
 

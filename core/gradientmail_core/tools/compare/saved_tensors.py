@@ -2,16 +2,37 @@
 
 import json
 import math
-import pickletools
+import pickle
+import re
 import zipfile
 import zlib
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache, partial
 from pathlib import Path
+from typing import Any, Final, Self
 
 import numpy as np
+
+from gradientmail_core.tools.compare.record import SavedFile, SavedTensor
+
+UNREADABLE: Final = (
+    OSError,
+    EOFError,
+    ValueError,
+    TypeError,
+    LookupError,
+    AttributeError,
+    pickle.UnpicklingError,
+    zipfile.BadZipFile,
+)
+"""What reading raises for a file that is damaged, or has another format."""
+REPORTS: Final = re.compile(rb"\x89PNG|\xff\xd8\xff|GIF8|RIFF|%PDF|SQLite format|:W&B|.{,32}brain\.Event", re.DOTALL)
+"""Matches the start of pictures, sounds and the logs of trackers, which hold no model."""
+GENERATOR_TYPES: Final = frozenset({"ByteStorage", "U8", "U32"})
+"""PyTorch and MLX keep a random state as one row of these types."""
+CHUNK_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,10 +44,11 @@ class _View:
     shape: tuple[int, ...]
     strides: tuple[int, ...]
 
-    def is_whole_storage(self) -> bool:
-        """Return whether the tensor is contiguous and covers its entire storage."""
+    def is_part(self) -> bool:
+        """Return whether the tensor is a slice of its storage, or has another order. An expanded one is neither."""
         contiguous_strides = tuple(math.prod(self.shape[axis + 1 :]) for axis in range(len(self.shape)))
-        return self.strides == contiguous_strides and math.prod(self.shape) == self.count
+        is_whole = self.strides == contiguous_strides and math.prod(self.shape) == self.count
+        return 0 < math.prod(self.shape) <= self.count and not is_whole
 
     def digest(self, storage: bytes) -> int:
         """Return the CRC-32 of the tensor's values in row-major order, given the bytes of its storage."""
@@ -37,69 +59,122 @@ class _View:
         )
 
 
-def digest_tensors(path: Path) -> frozenset[int]:
-    """Return the CRC-32 of each tensor in a file of PyTorch or safetensors; nothing for other or damaged files."""
-    with suppress(OSError, ValueError, TypeError, LookupError, zipfile.BadZipFile):
-        return frozenset(_digest_safetensors(path) if path.suffix == ".safetensors" else _digest_archive(path))
-    return frozenset()
+class _Placeholder:
+    """Stands for any object in a pickle, and only collects what that object would be given."""
+
+    parts: list[object]
+    entries: dict[object, object]
+
+    def __new__(cls, *arguments: object, **_: object) -> Self:
+        self = super().__new__(cls)
+        self.parts = [arguments]
+        self.entries = {}
+        return self
+
+    def __call__(self, *arguments: object) -> "_Placeholder":
+        return _Placeholder(*arguments)
+
+    def __setitem__(self, key: object, value: object) -> None:
+        self.entries[key] = value
+
+    def append(self, value: object) -> None:
+        """Keep an item of a list or a set, or the object's state."""
+        self.parts.append(value)
+
+    add = __setstate__ = append
 
 
-def _digest_safetensors(path: Path) -> Iterator[int]:
-    """Yield the CRC-32 of each tensor in a safetensors file."""
+class _InertUnpickler(pickle.Unpickler):
+    """Reads a pickle without importing or calling anything that it names."""
+
+    def find_class(self, module: str, name: str) -> type:
+        """Return a placeholder's class with this name."""
+        return type(name, (_Placeholder,), {})
+
+    def persistent_load(self, description: object) -> object:
+        """Let a storage's description stand for it."""
+        return description
+
+
+def read_file(path: Path) -> SavedFile:
+    """Return the checksums of a file's tensors if it is one of PyTorch or safetensors, or else that of its bytes."""
+    status = path.stat()
+    with suppress(*UNREADABLE):
+        tensors = list(_read_safetensors(path) if path.suffix == ".safetensors" else _read_archive(path))
+        checksums = frozenset(tensor.checksum for tensor, _ in tensors)
+        common = frozenset(tensor for tensor, may_differ in tensors if not may_differ)
+        return SavedFile(status.st_mtime, checksums, status.st_size, common)
+    return SavedFile(status.st_mtime, size=status.st_size, unread_checksum=_digest_unknown(path))
+
+
+def _is_bookkeeping(shape: tuple[int, ...], type_name: str) -> bool:
+    """Return whether a tensor is a single number, such as a loss, a count or a time, or a random state."""
+    return math.prod(shape) <= 1 or (len(shape) == 1 and type_name in GENERATOR_TYPES)
+
+
+def _read_safetensors(path: Path) -> Iterator[tuple[SavedTensor, bool]]:
+    """Yield each tensor of a safetensors file, and whether each machine may have its own."""
     with path.open("rb") as file:
         header_length = min(int.from_bytes(file.read(8), "little"), path.stat().st_size)
         header = json.loads(file.read(header_length))
-        for start, end in sorted(entry["data_offsets"] for name, entry in header.items() if name != "__metadata__"):
-            yield zlib.crc32(file.read(end - start))
+        header.pop("__metadata__", None)
+        for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
+            start, end = entry["data_offsets"]
+            shape = tuple(entry["shape"])
+            yield SavedTensor(name, shape, zlib.crc32(file.read(end - start))), _is_bookkeeping(shape, entry["dtype"])
 
 
-def _digest_archive(path: Path) -> Iterator[int]:
-    """Yield the CRC-32 of each storage in a ``torch.save`` file, and of each tensor that is only a view of one."""
+def _read_archive(path: Path) -> Iterator[tuple[SavedTensor, bool]]:
+    """Yield each tensor of a ``torch.save`` file, and whether each machine may have its own."""
     with zipfile.ZipFile(path) as archive:
-        # Most tensors are a whole storage, whose checksum the archive lists.
-        yield from (member.CRC for member in archive.infolist() if "/data/" in member.filename)
-        for name in archive.namelist():
-            if name.endswith("/data.pkl"):
-                for key, views in _find_views(archive.read(name)).items():
-                    storage = archive.read(f"{name.removesuffix('.pkl')}/{key}")
-                    yield from (view.digest(storage) for view in views)
+        [pickle_name] = [name for name in archive.namelist() if name.endswith("/data.pkl")]
+        with archive.open(pickle_name) as file:
+            content = _InertUnpickler(file).load()
+        read_storage = lru_cache(1)(archive.read)  # all weights may be slices of one storage
+        for name, value, is_in_optimizer in _walk(content):
+            match value:
+                case (("storage", type() as kind, str(key), _, int(count)), int(offset), [*shape], [*strides], *_):
+                    view = _View(count, offset, tuple(shape), tuple(strides))
+                    member = archive.getinfo(f"{pickle_name.removesuffix('.pkl')}/{key}")
+                    # Most tensors are a whole storage, whose checksum the archive lists.
+                    checksum = view.digest(read_storage(member.filename)) if view.is_part() else member.CRC
+                    may_differ = is_in_optimizer or _is_bookkeeping(view.shape, kind.__name__)
+                    yield SavedTensor(name, view.shape, checksum), may_differ
 
 
-def _find_views(pickled: bytes) -> dict[str, set[_View]]:
-    """Return the slices and non-contiguous tensors in a ``torch.save`` pickle, by the name of their storage."""
-    views = defaultdict[str, set[_View]](set)
-    for values in _read_tuples(pickled):
-        match values:
-            case (("storage", _, str(key), _, int(count)), int(offset), tuple(shape), tuple(strides), *_):
-                view = _View(count, offset, shape, strides)
-                # An expanded tensor can be of any size, and isn't a trained weight.
-                if 0 < math.prod(shape) <= count and not view.is_whole_storage():
-                    views[key].add(view)
-    return views
+def _walk(content: object) -> Iterator[tuple[str, object, bool]]:
+    """Yield each value of a pickle with the keys that lead to it, and whether it is part of an optimizer's state."""
+    pending: list[tuple[str, Any, bool]] = [("", content, False)]
+    seen = set()
+    while pending:
+        name, value, is_in_optimizer = pending.pop()
+        if (id(value), is_in_optimizer) in seen:
+            continue
+        seen.add((id(value), is_in_optimizer))
+        yield name, value, is_in_optimizer
+
+        children: Iterable[tuple[str, object]] = ()
+        if isinstance(value, dict):
+            is_in_optimizer |= {"state", "param_groups"} <= value.keys()  # the format of all PyTorch optimizers
+            children = ((f"{name}.{key}".lstrip("."), item) for key, item in value.items())
+        elif isinstance(value, _Placeholder):
+            children = ((name, item) for item in (*value.parts, value.entries))
+        elif isinstance(value, list | tuple | set | frozenset):
+            children = ((name, item) for item in value)
+        pending += [(key, item, is_in_optimizer) for key, item in children]
 
 
-def _read_tuples(pickled: bytes) -> Iterator[tuple[object, ...]]:
-    """Yield all tuples in a pickle, by simulating its stack without executing anything.
-
-    In these tuples, only numbers, texts and tuples have their real values. Other objects are placeholders, mostly None.
-    """
-    stack: list[object] = []
-    marks: list[int] = []
-    memo: dict[object, object] = {}
-    for opcode, argument, _ in pickletools.genops(pickled):
-        if opcode.name == "MARK":
-            marks.append(len(stack))
-        elif opcode.name.endswith(("PUT", "MEMOIZE")):
-            memo[len(memo) if argument is None else argument] = stack[-1]
-        elif opcode.name.endswith("GET"):
-            stack.append(memo[argument])
-        elif opcode.name != "BINPERSID":  # a storage's description stands for it
-            start = len(stack) - len(opcode.stack_before)
-            if pickletools.markobject in opcode.stack_before:
-                start = marks.pop() - opcode.stack_before.index(pickletools.markobject)
-            if "TUPLE" in opcode.name:
-                values = tuple(stack[start:])
-                stack[start:] = [values]
-                yield values
-            else:
-                stack[start:] = [argument] * len(opcode.stack_after)
+def _digest_unknown(path: Path) -> int | None:
+    """Return a checksum of a file in an unknown format; None if it is text, a picture or a log, or can't be opened."""
+    with suppress(OSError, zipfile.BadZipFile), path.open("rb") as file:
+        start = file.read(CHUNK_BYTES)
+        if b"\0" not in start or REPORTS.match(start):
+            return None
+        if start.startswith(b"PK\3\4"):  # an archive's own bytes include the time
+            with zipfile.ZipFile(path) as archive:
+                return zlib.crc32(repr(sorted(member.CRC for member in archive.infolist())).encode())
+        checksum = zlib.crc32(start)
+        for chunk in iter(partial(file.read, CHUNK_BYTES), b""):
+            checksum = zlib.crc32(chunk, checksum)
+        return checksum
+    return None

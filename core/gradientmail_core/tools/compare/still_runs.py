@@ -13,12 +13,12 @@ from gradientmail_core.tools.compare.limits import count_processors, find_free_m
 from gradientmail_core.tools.compare.machine import Command
 from gradientmail_core.tools.compare.record import Record, Runs
 
-JOINING: Final = Fleet(has_partner=False, signal=None, share=0.3)
+JOINING: Final = Fleet(has_partner=False, signal=None, share=0.3, has_last=True)
 """The scenario in which a late machine joins without a checkpoint, and then alternates with the first.
 
-The late one lacks all state that the script has built up.
+The late one lacks all state that the script has built up. The last one also lacks what the script has done once since.
 """
-FOLLOWING: Final = Fleet(has_partner=False, signal="SIGTERM", keeps_disk=False, share=0.3, leaves_gaps=True)
+FOLLOWING: Final = replace(JOINING, signal="SIGTERM", keeps_disk=False, leaves_gaps=True)
 """The scenario for machines that must take turns: the late one replaces the first, also without a checkpoint."""
 GPU_FILES: Final = (Path("/dev/nvidiactl"), Path("/dev/kfd"), Path("/dev/dxg"))
 """The device files that show a GPU of NVIDIA, of AMD, or under WSL."""
@@ -83,7 +83,8 @@ def run_still(
             _delete_unless_kept(command, folder / name)
         is_short = len(record.find("batch")) < len(moving.find("batch"))
         if len(record.find("end")) != command.still_trainings or (is_short and record.code):
-            cause = f"fails:\n\n{record.output}" if record.code else "makes another number of trainings."
+            error = record.crash or record.output
+            cause = f"fails:\n\n{error}" if record.code else "makes another number of trainings."
             raise GradientMailError(f"The command {cause}")
         return replace(record, needed_copies=moving.needed_copies)
 

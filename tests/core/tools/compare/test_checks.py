@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.tools.compare.checks import judge as judge_runs
-from gradientmail_core.tools.compare.record import Event, Record, Runs, SavedFile
+from gradientmail_core.tools.compare.record import Event, Record, Runs, SavedFile, SavedTensor
 
 DIFFERS, UNJUDGED = "differs", "can't judge"
 
@@ -24,6 +24,7 @@ def make_record(name, steps, **more):
         files |= {f"step-{step}.pt": SavedFile(step)} if step % 2 == 0 else {}
     best = {"final.pt": 1 / 8}
     events.append(Event(kind="end", rank=0, training=1, time=8.5, step=8, is_early=False, best=best, weights=[8]))
+    events[-1].optimizer_state = []
     return Record(name, events, files=files, **more)
 
 
@@ -108,7 +109,7 @@ def test_step_in_an_epoch_that_is_over_may_have_its_rate(late):
 def test_rows_without_evidence_say_so():
     stock, late = (make_record(name, range(1, 9)) for name in ("stock", "late"))
     untried = [row.name for row in judge(stock, [late]) if row.verdict == "not tried"]
-    assert untried == ["updates of the average", "final weights", "merges of two machines"]
+    assert untried == ["updates of the average", "final weights", "final files", "merges of two machines"]
     assert [row.verdict for row in judge(stock, [replace(late, code=1)])] == [DIFFERS, "not tried"]
 
 
@@ -146,18 +147,10 @@ def test_schedule_may_count_the_claims_of_a_killed_machine():
 @pytest.mark.parametrize(("weights", "verdicts"), [(20, []), (21, [UNJUDGED])])
 def test_converted_model_must_be_the_same_on_all_machines(late, weights, verdicts):
     stock, partner = make_record("stock", range(1, 9)), make_record("partner", [1, 2, 3, 5])
-    for record, tensor in ((stock, 10), (partner, 20), (late, weights)):
-        record.files["pruned.safetensors"] = SavedFile(9, frozenset([tensor]))
+    for record, checksum in ((stock, 10), (partner, 20), (late, weights)):
+        tensors = frozenset([SavedTensor("weight", (2, 2), checksum)])
+        record.files["pruned.safetensors"] = SavedFile(9, frozenset([checksum]), common_tensors=tensors)
     assert [row.verdict for row in judge(stock, [partner, late]) if row.reason] == verdicts
-
-
-@pytest.mark.parametrize(("path", "verdicts"), [("ema.pt", [UNJUDGED]), ("optimizer.pt", [])])
-def test_own_average_must_be_the_same_on_all_machines(late, path, verdicts):
-    records = [make_record("stock", range(1, 9)), make_record("partner", [1, 2, 3, 5]), late]
-    for number, record in enumerate(records):
-        record.find("end")[0].weights = [8, 9]
-        record.files[path] = SavedFile(9, frozenset([10 + number, 20]))
-    assert [row.verdict for row in judge(records[0], records[1:]) if row.reason] == verdicts
 
 
 @pytest.mark.parametrize(("time", "weights", "verdicts"), [(6, 6, []), (6, 5, [UNJUDGED]), (10, 6, [DIFFERS])])

@@ -20,6 +20,16 @@ def digest_weights(model: Any) -> list[int]:
     return [zlib.crc32(_to_bytes(tensor)) for tensor in list_trained(model) if 0 not in tensor.shape]
 
 
+def digest_tensors(tree: Any) -> list[int]:
+    """Return the CRC-32 of each tensor in nested lists and mappings that has at least one dimension."""
+    return [zlib.crc32(_to_bytes(leaf)) for leaf in _flatten(tree) if getattr(leaf, "ndim", 0)]
+
+
+def list_shapes(model: Any) -> list[tuple[int, ...]]:
+    """Return the distinct shapes of the trainable tensors, without those of lazy modules."""
+    return sorted({tuple(tensor.shape) for tensor in list_trained(model) if not hasattr(tensor, "materialize")})
+
+
 def count_parameters(model: Any) -> int:
     """Return the number of trainable values, without those of lazy modules."""
     return sum(math.prod(tensor.shape) for tensor in list_trained(model) if not hasattr(tensor, "materialize"))

@@ -45,6 +45,7 @@ class LoopProbes:
         self._model: object = None
         self._samples: list[int] | None = None
         self._has_session = False
+        self._watches_copies = False
         self.changes: dict[str, Callable[[Any], None]] = {
             "accelerate.accelerator": self._watch_accelerator,
             "accelerate.data_loader": self._watch_prepared_loaders,
@@ -228,8 +229,11 @@ class LoopProbes:
             recorder.seeds.seed_passes(data)
             loop = original_fn(session, data, *args, **kwargs)
             self._begin(loop, getattr(loop._adapter, "module", session.model))
-            if recorder.orders.is_still and not loop._names.kept:
-                recorder.note("loop without names", weights=digest_weights(self._model))
+            recorder.note("loop")
+            if not any(kwargs.get(name) for name in ("best", "keep", "state")):
+                self._watch_copies()
+                if recorder.orders.is_still:
+                    recorder.note("loop without names", weights=digest_weights(self._model))
 
             def score(function: Any) -> Any:
                 result = function()
@@ -246,6 +250,26 @@ class LoopProbes:
                 original_fn()
 
             return loop
+
+    def _watch_copies(self) -> None:
+        """In a stock run, patch PyTorch to log each ``state_dict`` that a loop takes, and each copy of its model."""
+        if self._recorder.orders.is_shared or self._watches_copies or "torch" not in sys.modules:
+            return
+        self._watches_copies = True
+
+        recorder = self._recorder
+
+        @around(sys.modules["torch"].nn.Module, "state_dict")
+        def take(original_fn: Any, *args: Any, **kwargs: Any) -> Any:
+            if self.is_training and "destination" not in kwargs:  # which a module passes to its parts
+                recorder.note("copy", step=recorder.find_step())
+            return original_fn(*args, **kwargs)
+
+        @around(sys.modules["torch"].nn.Module, "__setstate__")
+        def copy(original_fn: Any, module: object, state: object) -> Any:
+            if self.is_training and type(module) in (type(self._model), type(getattr(self._model, "module", None))):
+                recorder.note("copy", step=recorder.find_step())
+            return original_fn(module, state)
 
     def _watch_session(self, cls: type) -> None:
         """Patch a session class, so that closing it, or creating another, logs the end of a loop over ``split``.

@@ -153,6 +153,7 @@ class OptimizerProbes:
             if recorder.orders.is_still:
                 self._loops.note_gradient()
                 recorder.note_gradient(recorder.weights.describe_mlx(gradients))
+            recorder.mlx_optimizers[id(optimizer)] = optimizer
             result = original_fn(optimizer, gradients, parameters)  # it also advances the schedule
             self._note_update([float(optimizer.state.get("learning_rate", 0))], {}, bool(optimizer._schedulers))
             if recorder.orders.is_still:

@@ -8,11 +8,13 @@ Each event is a line of JSON in the machine's ``events.jsonl``. These are the ki
 * ``average``: an update of a moving average of the weights.
 * ``evaluation``: metrics, and the checksums of the evaluated weights. ``validated model``: only the checksums.
 * ``gradient``, ``gap``: in a still run, a step's gradient, and a step that was left out on purpose.
-* ``loop without names``: in a still run, a loop that names no variables for ``split`` to keep.
+* ``loop``: the training is a loop over ``split``. ``loop without names``: in a still run, it names no state.
+* ``copy``: in a stock run, such a loop has taken a copy of a model's weights.
 * ``join``, ``merge``, ``freed``, ``warning``: the node has joined, a merge had several nodes, a job's claimed steps
   became free, or GradientMail has warned.
 * ``process``: a Python process has started. ``server``: it connects to a vLLM server.
-* ``call``: the late machine is due. ``denial``: a write was denied. ``stop``: the script can't be compared.
+* ``call``, ``last call``: the late machine is due, or the last one.
+* ``denial``: a write was denied. ``stop``: the script can't be compared.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from .digests import count_parameters, digest_samples, digest_weights, split_batch
+from .digests import count_parameters, digest_samples, digest_tensors, digest_weights, list_shapes, split_batch
 from .peak_memory import PeakMemory
 from .seeds import Seeds
 from .still_weights import StillWeights
@@ -35,10 +37,13 @@ RUNNING = "running"
 ORDERS = "_GRADIENTMAIL_COMPARE"
 """The variable with a machine's :class:`Orders`, as JSON."""
 EVENTS = "events.jsonl"
+OUTPUT = "output.txt"
 # Files that appear in the fleet's folder as the late machine is started, joins the run, and trains its first batch.
 CALLED = "called"
 JOINED = "joined"
 STEPPED = "stepped"
+STOPPED = "stopped"
+"""Appears there when the machines have been told to leave the last steps to another one."""
 SLOW_SECONDS = 0.5
 """The pause in each step between the late machine's join and its first batch.
 
@@ -75,6 +80,10 @@ class Orders(NamedTuple):
     is_replaced: bool = False
     """Whether this machine is stopped when it asks for the late one."""
     is_late: bool = False
+    last_call_at: int = 0
+    """The step at which this machine asks to be replaced by the last one. 0 for never."""
+    last_call_in: int = 0
+    """The number of trainings that the process ends before that."""
     drops_optimizers: bool = False
     """Whether older checkpoints may lose their optimizer's state, to save disk space."""
     is_still: bool = False
@@ -101,6 +110,8 @@ class Recorder:
         self.fleet = Path(orders.folder).parent
         self._on_begin = on_begin
         self.model: Any = None
+        self.mlx_optimizers: dict[int, Any] = {}
+        """Those that have stepped in this training, by ``id``. A file doesn't show which tensors are their state."""
         self.memory = PeakMemory()
         self.seeds = Seeds(orders.is_still, orders.is_shared)
         self.weights = StillWeights(orders.is_still)
@@ -148,7 +159,7 @@ class Recorder:
         self._start_step = (start or 0) if self.orders.counts_from_start else 0
         self.seeds.begin_training()
         self.weights.begin_training()
-        self.note("begin", parameters=count_parameters(model), start=start)
+        self.note("begin", parameters=count_parameters(model), shapes=list_shapes(model), start=start)
 
     def note_batch(self, batch: object, planned: float, loaders: object = None) -> None:
         """Log a batch that a trainer is about to train, as :meth:`note_samples` does, which may sleep.
@@ -173,6 +184,7 @@ class Recorder:
         """
         step = self.find_step()
         self._wait_for_late_machine(step)
+        self._call_last_machine(step)
         self.note("batch", step=step, shift=self.shift, samples=samples, planned=planned)
         if step != self._last_paused_step:
             self._last_paused_step = step
@@ -198,7 +210,8 @@ class Recorder:
         if not self._counts_losses:
             return
         for value in find_numbers({"": loss.get("loss") if isinstance(loss, Mapping) else loss}).values():
-            self.note("loss", step=self.find_step(), loss=value)
+            printed_bytes = os.path.getsize(Path(self.orders.folder, OUTPUT))
+            self.note("loss", step=self.find_step(), loss=value, printed_bytes=printed_bytes)
 
     def note_evaluation(self, step: int, metrics: Mapping[str, Any], weights: list[int] | None = None) -> None:
         """Log an evaluation's numeric metrics, and the checksums of its ``weights``: by default, the model's now."""
@@ -217,6 +230,7 @@ class Recorder:
         scores = {path and os.path.relpath(path, cwd): score for path, score in scores.items()}
         self.note_end(step, best=scores, **values)
         self.model = None
+        self.mlx_optimizers.clear()
         self._ended_trainings += 1
         self.seeds.reset()  # for the next model
 
@@ -226,6 +240,7 @@ class Recorder:
         The recorder stays in its training. Pass ``may_continue=True`` if a later end may replace this one.
         """
         values = {"is_early": False, "best": {}, "may_continue": False, **values, **self.memory.measure()}
+        values["optimizer_state"] = digest_tensors([optimizer.state for optimizer in self.mlx_optimizers.values()])
         self.note("end", step=step, weights=[] if self.orders.is_still else digest_weights(self.model), **values)
 
     def _wait_for_late_machine(self, step: int) -> None:
@@ -243,6 +258,13 @@ class Recorder:
             self._wait_for(CALLED)
         if (self.fleet / CALLED).exists() and not self.orders.is_replaced and not self.orders.is_late:
             self._wait_for(JOINED)
+
+    def _call_last_machine(self, step: int) -> None:
+        """Before a batch near the end, ask for the last machine, and block until this one has been told to stop."""
+        has_reached_step = 0 < self.orders.last_call_at <= step - self._start_step
+        if has_reached_step and self._ended_trainings >= self.orders.last_call_in and (self.fleet / STEPPED).exists():
+            self.note("last call")
+            self._wait_for(STOPPED)
 
     def _wait_for(self, name: str) -> None:
         """Block until the file ``name`` exists in the fleet's folder. Raises if the comparison's process is gone."""
