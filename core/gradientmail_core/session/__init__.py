@@ -1,7 +1,8 @@
 """The interface that a training loop uses to take part in a run.
 
 Read ``session.py`` first: :class:`Session` has the public methods, and ``leaving.py`` ends it. ``node_session.py`` and
-``distributed_session.py`` spread one session over the processes of a node. The subpackages, top to bottom:
+``distributed_session.py`` spread one session over the processes of a node, and ``unshared_session.py`` stands in
+if there is no mailbox. The subpackages, top to bottom:
 
 * ``loop``: lets a hand-written loop share a job, through :meth:`Session.split`.
 * ``driver``: takes any loop through a shared job, with its steps, batches and evaluations.
@@ -17,5 +18,6 @@ from gradientmail_core.session.distributed_session import DistributedSession as 
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.signals.spot_notices import announce_preemption
 from gradientmail_core.session.session import Session
+from gradientmail_core.session.unshared_session import UnsharedSession as UnsharedSession
 
 __all__ = ["Algorithm", "Session", "announce_preemption", "default_node", "load_latest"]

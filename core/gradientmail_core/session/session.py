@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
+from typing import Any, ClassVar, Final, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.data.node_seeds import node_seed, shift_random_seeds
@@ -103,6 +103,15 @@ T = TypeVar("T")
 logger = logging.getLogger("gradientmail")
 _tell = partial(logger.warning, "GradientMail: %s")
 
+STATE_WITHOUT_RUN: Final = {"has_run": False}
+"""What a session without a mailbox saves in a checkpoint. A run can continue from such a checkpoint too."""
+
+
+def _needs_run(options: Mapping[str, object]) -> bool:
+    """Return whether the environment names a mailbox, or the arguments of a session make no sense without one."""
+    arguments = ("mailbox", "on", "ranks", "remote_checkpoint")
+    return any(options.get(name) is not None for name in arguments) or bool(read_variable(ENV_PREFIX + "MAILBOX"))
+
 
 class Session:
     """Makes a training loop one node of a run. With ``on=``, it starts the same program on other machines.
@@ -123,6 +132,8 @@ class Session:
 
     If several processes train replicas of the model, as under torchrun, Accelerate or Fabric, they are one node:
     write the same program as for one process, see :class:`DistributedSession`.
+
+    Without a mailbox and without hosts, a session does nothing, so the script trains as it would without these lines.
 
     A session is used once. Create it on every machine, and call its methods in this order:
 
@@ -189,6 +200,8 @@ class Session:
 
     _for_several_processes: ClassVar["type[Session]"]
     """The subclass for a node of several processes, which enters itself here."""
+    _for_no_mailbox: ClassVar["type[Session]"]
+    """The subclass that does nothing, which enters itself here."""
     _process_count = 1
     _saved_run: object = None
     """The id of the run from which the state in :meth:`load_state_dict` comes."""
@@ -198,7 +211,9 @@ class Session:
     """A weak reference to the result of :meth:`split`."""
 
     def __new__(cls, model: object, **options: object) -> Self:
-        """Create a :class:`DistributedSession` instead if several processes train replicas of ``model``."""
+        """Create an :class:`UnsharedSession` or a :class:`DistributedSession` instead, where one of them is needed."""
+        if cls is Session and not _needs_run(options):
+            return cast(Self, super().__new__(cls._for_no_mailbox))
         if cls is Session and has_other_processes(model):
             return cast(Self, super().__new__(cls._for_several_processes))
         return super().__new__(cls)
@@ -239,7 +254,7 @@ class Session:
             mailbox = read_variable(ENV_PREFIX + "MAILBOX") or None
         if mailbox is None:
             raise ConfigurationError(
-                "The session has no mailbox.",
+                "The session has no mailbox, and can't do without one.",
                 "Pass on='HOST', or start the script with `gradientmail run --on HOST -- COMMAND`, or alone with "
                 "`gradientmail run FOLDER -- COMMAND`. Or give Session(..., mailbox=URL) a folder or a bucket.",
             )
@@ -763,6 +778,8 @@ class Session:
         """
         if self._state.joined is not None or self._state.has_ended:
             raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
+        if state == STATE_WITHOUT_RUN:
+            return
         self._switch_to_gossip(state)
         self._resuming.load_own_checkpoint(state)
         self._saved_run = state.get("run")

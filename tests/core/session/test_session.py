@@ -401,7 +401,7 @@ def test_invalid_algorithm_or_mailbox_is_refused() -> None:
     with pytest.raises(gm.ConfigurationError, match="no algorithm"):
         gm.Session(network(), mailbox=gm.MemoryMailbox(), algorithm="DiLoCo")  # type: ignore[arg-type]  # invalid
     with pytest.raises(gm.ConfigurationError, match="no mailbox"):
-        gm.Session(network(), mailbox=None, algorithm=gm.DiLoCo())  # type: ignore[arg-type]  # invalid
+        gm.Session(network(), ranks=2)  # alone, it would train on one part of the data
 
 
 async def test_missing_payloads_are_reported() -> None:

@@ -3,7 +3,7 @@
 import itertools
 import sys
 from collections.abc import Iterable, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self, cast
 
 from gradientmail_core.adapters.data.batch_source import BatchSource, Ranks
@@ -40,14 +40,25 @@ class LoopJob:
         ``processes`` is the number of processes in this node. Raises :class:`ConfigurationError` if the arguments are
         invalid, or give the job no length.
         """
-        if isinstance(data, range) and steps is None and epochs is None:
-            epochs = 1
-        batches = _count_batches(data)
-        # This rounds up, because an epoch's last step may have fewer batches.
-        epoch_steps = ceil_div(batches, accumulate) if batches is not None and accumulate > 0 else 0
-        steps = _count_steps(epochs, steps, accumulate, epoch_steps if batches is not None else None)
-        source, samples = _open_source(data, batches, accumulate, steps, processes)
-        return cls(data, batches, accumulate, Job(steps, epoch_steps, samples), source)
+        batches, job = measure_job(data, epochs, steps, accumulate)
+        source, samples = _open_source(data, batches, accumulate, job.steps, processes)
+        return cls(data, batches, accumulate, replace(job, samples=samples), source)
+
+
+def measure_job(
+    data: Iterable[object], epochs: int | None, steps: int | None, accumulate: int
+) -> tuple[int | None, Job]:
+    """Return the batches in an epoch (None if ``data`` has no length), and the job that these arguments describe.
+
+    Raises :class:`ConfigurationError` if the arguments are invalid, or give the job no length.
+    """
+    if isinstance(data, range) and steps is None and epochs is None:
+        epochs = 1
+    batches = _count_batches(data)
+    # This rounds up, because an epoch's last step may have fewer batches.
+    epoch_steps = ceil_div(batches, accumulate) if batches is not None and accumulate > 0 else 0
+    steps = _count_steps(epochs, steps, accumulate, epoch_steps if batches is not None else None)
+    return batches, Job(steps, epoch_steps)
 
 
 def _count_batches(data: Iterable[object]) -> int | None:

@@ -235,3 +235,11 @@ def _is_state(attribute: object) -> bool:
     except (ValueError, RecursionError):
         return False
     return not isinstance(attribute, str | PurePath)  # a path belongs to its machine
+
+
+def find_caller() -> FrameType:
+    """Return the frame of the script's function that calls ``split``."""
+    frame = sys._getframe()
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("gradientmail_"):
+        frame = frame.f_back
+    return frame

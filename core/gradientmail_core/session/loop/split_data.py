@@ -4,7 +4,6 @@ import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
-from types import FrameType
 from typing import Any, Generic, TypeVar, cast
 
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
@@ -20,7 +19,7 @@ from gradientmail_core.session.loop.loop_job import LoopJob
 from gradientmail_core.session.loop.loop_marks import LoopMarks
 from gradientmail_core.session.loop.loop_state import EPOCHS, LoopState
 from gradientmail_core.session.loop.loop_steps import LoopSteps
-from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames, LoopVariables
+from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames, LoopVariables, find_caller
 from gradientmail_core.session.outputs.earlier_files import EarlierFiles
 from gradientmail_core.session.outputs.output_warnings import find_output_warnings
 from gradientmail_core.session.outputs.script_outputs import ScriptOutputs
@@ -64,7 +63,7 @@ class SplitData(Generic[T]):
     ) -> None:
         # The steps in the loop's own checkpoint, and the steps that were trained before the run began.
         start_step, steps_before_run = start
-        caller = _find_caller()
+        caller = find_caller()
         self._is_program = is_launched() or caller.f_globals.get("__name__") == "__main__"
         """Whether an unfinished loop may change the exit code of the process."""
         self._names = names
@@ -663,11 +662,3 @@ class SplitData(Generic[T]):
                 self._on_leader(lambda _: warnings.extend(find_output_warnings(frame)))
         for text in warnings:
             logger.warning("GradientMail: %s", text)
-
-
-def _find_caller() -> FrameType:
-    """Return the frame of the script's function that calls ``split``."""
-    frame = sys._getframe()
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("gradientmail_"):
-        frame = frame.f_back
-    return frame

@@ -47,13 +47,14 @@ def ask(request: Request, mailbox: str | os.PathLike[str] | Mailbox, secret: str
 
 
 def is_first(
-    task: str, *, mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None = None
+    task: str, *, mailbox: str | os.PathLike[str] | Mailbox | None, secret: str | os.PathLike[str] | None = None
 ) -> bool:
     """Return True for the first process of any machine that asks about ``task``, and False for all later calls.
 
-        if is_first("upload", mailbox="s3://my-bucket/run-1"):
+        if is_first("upload", mailbox=session.mailbox_url):
             model.push_to_hub("my-model")
 
-    ``secret`` is that of the run, by default ``GRADIENTMAIL_SECRET``.
+    ``secret`` is that of the run, by default ``GRADIENTMAIL_SECRET``. A script that trains alone has an empty
+    ``mailbox``, or None, and the answer is then always True.
     """
-    return ask(Once(task).take, mailbox, secret)
+    return not mailbox or ask(Once(task).take, mailbox, secret)
