@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from gradientmail_core.errors import GradientMailError
 from gradientmail_core.tools.cli.main import run_command
 from gradientmail_core.tools.compare import project_copy
 from gradientmail_core.tools.compare.fleet import run_stock
+from gradientmail_core.tools.compare.machine import Machine
 from tests.core.launcher.commands import PIPES, finish, make_environment
 from tests.generated.examples import fork_command
 
@@ -151,6 +153,26 @@ def test_stock_run_has_no_patch_of_the_launcher(project, tmp_path):
     assert "<class 'method'> True" in run_stock(fork_command(program, project), tmp_path / "stock", 200).output
 
 
+@pytest.mark.parametrize("where", ['mailbox="../real-run"', 'on="nowhere.invalid"', "split_work=True"])
+def test_stock_run_of_a_loop_joins_no_run_and_may_end_with_a_break(project, tmp_path, where):
+    program = (
+        LOOP.partition("with ")[0]
+        + f"""
+loader = torch.utils.data.DataLoader(data, None, num_workers=1)
+loader = gradientmail_core.Session(model, {where}).attach(optimizer).split(loader, steps=50)
+for batch in loader:
+    model(batch).square().mean().backward()
+    optimizer.step(), optimizer.zero_grad()
+    if loader.position == 50:
+        break
+"""
+    )
+    record = run_stock(fork_command(program, project), tmp_path / "stock", 200)
+    assert [(end.step, end.may_continue) for end in record.find("end")] == [(50, False)]
+    assert "This script trains alone" in record.output
+    assert not (tmp_path / "stock" / "runs").exists()
+
+
 def test_loop_without_our_lines_gets_them(project, tmp_path):
     program = LOOP.partition("with ")[0] + "model(data[0]).sum().backward(); optimizer.step()"
     with pytest.raises(GradientMailError, match=r"\+from gradientmail_core import Session"):
@@ -159,7 +181,13 @@ def test_loop_without_our_lines_gets_them(project, tmp_path):
 
 def test_warnings_of_the_run_are_recorded(project, tmp_path):
     program = LOOP.replace("with ", "plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)\nwith ")
-    [warning] = run_stock(fork_command(program, project), tmp_path / "stock", 200).find("warning")
+    command = fork_command(program, project)
+    machine = Machine(
+        command, tmp_path / "run/a", command.make_disk(tmp_path / "run/disk", ()), is_shared=True, pause=0
+    )
+    while machine.poll() is None:
+        time.sleep(0.05)
+    [warning] = machine.end().find("warning")
     assert "ReduceLROnPlateau" in warning.text
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import functools
+import importlib
+import os
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from .digests import digest_samples, digest_weights
@@ -46,13 +48,17 @@ class LoopProbes:
         self._samples: list[int] | None = None
         self._has_session = False
         self._watches_copies = False
+        self._split_pid = 0
+        self._split_options: Mapping[str, Any] = {}
         self.changes: dict[str, Callable[[Any], None]] = {
             "accelerate.accelerator": self._watch_accelerator,
             "accelerate.data_loader": self._watch_prepared_loaders,
             "gradientmail_hf.accelerate": self._watch_shared_loop,
             "gradientmail_core.session.driver.job_data": self._watch_job_data,
             "gradientmail_core.session.loop.loop_state": self._watch_validations,
-            "gradientmail_core.session.session": self._watch_split,
+            "gradientmail_core.session.session": lambda module: self._watch_split(module.Session),
+            "gradientmail_core.session.unshared_session": lambda module: self._watch_split(module.UnsharedSession),
+            "gradientmail_core.session.loop.unshared_data": self._watch_unshared_data,
             "gradientmail_core.session.distributed_session": lambda module: self._watch_session(
                 module.DistributedSession
             ),
@@ -75,7 +81,7 @@ class LoopProbes:
         It does so for one step, to pass through an epoch that is over, or to reach a validation or a checkpoint.
         """
         loop = self._loop
-        if not _is_split_loop(loop) or loop._loop is None:
+        if getattr(loop, "_loop", None) is None:
             return False
         if loop._loop.state.repeated is not None or loop.position != loop._driver.position:
             return True
@@ -88,7 +94,7 @@ class LoopProbes:
         That is the case if a still run has moved a loop over ``session.split`` from the job's start before it knows how
         the script steps its schedulers.
         """
-        if not self._recorder.orders.is_still or not _is_split_loop(self._loop) or self._loop._loop is None:
+        if not self._recorder.orders.is_still or getattr(self._loop, "_loop", None) is None:
             return False
         followers = self._loop._loop.followers
         return followers.schedules is not None and followers._stepped is None
@@ -153,8 +159,50 @@ class LoopProbes:
         @around(module.LoopState, "hold")
         def hold(original_fn: Any, state: Any, step: int) -> None:
             original_fn(state, step)
-            if self.is_training and not self._recorder.orders.is_still:
-                self._recorder.note("validated model", step=step, weights=digest_weights(self._model))
+            self._note_validation(step)
+
+    def _note_validation(self, step: int) -> None:
+        """Log the checksums of the weights that a loop validates after ``step``, unless they are held still."""
+        if self.is_training and not self._recorder.orders.is_still:
+            self._recorder.note("validated model", step=step, weights=digest_weights(self._model))
+
+    def _watch_unshared_data(self, module: Any) -> None:
+        """Patch the loader of a stock run to hash each batch, and to log validations and the end as a job would."""
+
+        @around(module.UnsharedData, "__iter__")
+        def read(original_fn: Any, loop: Any) -> Iterator[object]:
+            if loop is not self._loop or loop._is_rereading:
+                yield from original_fn(loop)
+                return
+            validates = self._split_options.get("best") or self._split_options.get("keep")
+            every = self._split_options.get("every")
+            for batch in original_fn(loop):
+                yield self._remember_batch(batch)
+                if every and loop.ends_step and loop.position % every == 0:
+                    self._note_validation(loop.position)
+            if validates and not every:
+                self._note_validation(loop.position)
+            if loop.position >= loop.steps and not loop._has_epochs:
+                end(loop)
+
+        @around(module.UnsharedData, "epochs")
+        def epochs(original_fn: Any, loop: Any, *args: Any, **kwargs: Any) -> Iterator[int]:
+            yield from original_fn(loop, *args, **kwargs)
+            end(loop)
+
+        @around(module.UnsharedData, "stop")
+        def stop(original_fn: Any, loop: Any) -> None:
+            original_fn(loop)
+            end(loop)
+
+        def end(loop: Any) -> None:
+            if loop is self._loop and loop._evaluator is None:  # otherwise the script may still load its best model
+                self._end(is_early=loop.is_stopped)
+
+    def _end_at_exit(self) -> None:
+        """Log the end of a stock run's loop that was left with a ``break``. A loader's forked worker logs nothing."""
+        if _is_split_loop(self._loop) and os.getpid() == self._split_pid:
+            self._end(is_early=self._loop.is_stopped)
 
     def _watch_prepared_loaders(self, module: Any) -> None:
         """Patch Accelerate's data loaders to hash each batch, and to log a possible end after an unshared epoch."""
@@ -219,16 +267,23 @@ class LoopProbes:
                 if self._loop is loop and (loop.position >= loop.steps or sys.exc_info()[0] is None):
                     self._end()
 
-    def _watch_split(self, module: Any) -> None:
-        """Patch ``Session``, so that a loop over its ``split`` logs its start, evaluations, early stop and end."""
+    def _watch_split(self, cls: type) -> None:
+        """Patch a session class, so that a loop over its ``split`` logs its start, evaluations, early stop and end."""
         recorder = self._recorder
-        self._watch_session(module.Session)
+        self._watch_session(cls)
 
-        @around(module.Session, "split")
+        @around(cls, "split")
         def split(original_fn: Any, session: Any, data: object, *args: Any, **kwargs: Any) -> Any:
             recorder.seeds.seed_passes(data)
             loop = original_fn(session, data, *args, **kwargs)
-            self._begin(loop, getattr(loop._adapter, "module", session.model))
+            self._split_options = kwargs
+            self._split_pid = os.getpid()
+            if cls.__name__ != "UnsharedSession":
+                self._begin(loop, getattr(loop._adapter, "module", session.model))
+            else:  # only a session with a run closes itself when the program ends
+                self._begin(loop, session._module)
+                program_end = importlib.import_module("gradientmail_core.session.runtime.signals.program_end")
+                program_end.call_at_exit(self._end_at_exit)
             recorder.note("loop")
             if not any(kwargs.get(name) for name in ("best", "keep", "state")):
                 self._watch_copies()

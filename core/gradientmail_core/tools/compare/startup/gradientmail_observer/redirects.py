@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+import sys
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -71,6 +72,8 @@ class Redirects:
         """Patch the session's module to refuse a mailbox outside of the comparison, and not to warn of its variable."""
         around(module, "resolve_mailbox")(self._check_mailbox)
         module.find_overridden_run = lambda *_: []  # the comparison has set that variable, not the user
+        if not self._orders.is_shared:
+            _unshare_sessions(module.Session)
 
     def _redirect_mailbox(self, original_fn: Any, url: Any) -> str:
         """Map a mailbox's URL to a folder of the comparison, the same on all machines. Wraps ``clean_address``."""
@@ -85,6 +88,23 @@ class Redirects:
         if "/".join(self._recorder.fleet.parts[-2:]) not in mailbox.url:
             self._recorder.stop("The script makes its own Mailbox object, which can't be redirected. Pass a URL.")
         return mailbox
+
+
+def _unshare_sessions(session_class: Any) -> None:
+    """Make each ``Session`` that the script creates do nothing, even if it names a mailbox or hosts.
+
+    A plugin's session, and one with ranks or remote checkpoints, can't do without a run. It becomes its only node.
+    """
+    original_fn = session_class.__new__
+
+    def create(cls: type, model: object, **options: object) -> Any:
+        is_ours = str(sys._getframe(1).f_globals.get("__name__")).startswith("gradientmail_")
+        needs_run = any(options.get(name) is not None for name in ("ranks", "remote_checkpoint"))
+        if cls is session_class and not is_ours and not needs_run:
+            return object.__new__(session_class._for_no_mailbox)
+        return original_fn(cls, model, **options)
+
+    session_class.__new__ = staticmethod(create)
 
 
 def _mute_hub(module: Any) -> None:
