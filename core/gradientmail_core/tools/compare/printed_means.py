@@ -55,7 +55,7 @@ def find_partial_sum(runs: Runs) -> Row | None:
             return Row("printed means", "of all batches", "too low").reject(
                 f"'{example.machine}' prints \"{example.line}\". That {example.text} is a sum over its own "
                 f"{example.batches} batches, but the stock run's is over {batches}.",
-                "Divide by loader.batches_seen, or by the samples that the loop has counted, not by a len().",
+                "Count the batches or samples where you add up the loss, and divide by that count, not by a len().",
             )
     return None
 

@@ -33,7 +33,9 @@ torch.save({"best": best_weights, "average": average.state_dict(), "optimizer": 
 """
 REMEDIES = {
     "epoch == 2": "epoch >= 2",
-    "len(loader.dataset)": "loader.batches_seen",
+    "total = 0": "total = count = 0",
+    "* len(batch)": "* len(batch); count += len(batch)",
+    "len(loader.dataset)": "count",
     "epochs=4": 'epochs=4, best="best_loss"',
     '"average": average.state_dict(), ': "",
 }
@@ -44,7 +46,7 @@ def test_usual_mistakes_are_found(tmp_path):
     remedies = {row.name: row.remedy for row in find_faults(LOOP + "print(total)", tmp_path)}
     advice = {
         "gradients": "epoch >=",
-        "printed means": "loader.batches_seen",
+        "printed means": "divide by that count",
         "best and saved weights": 'best="best_loss"',
         "final files": "state=[average]",
         "start after the end": "must do without what the steps set",
