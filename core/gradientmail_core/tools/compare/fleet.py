@@ -211,7 +211,7 @@ def run_shared(
         if not command.keeps_files:
             for machine in machines:
                 shutil.rmtree(machine.disk.root, ignore_errors=True)
-        start(name, last_call_at=0, **orders)
+        start(name, None, last_call_at=0, **orders)
 
     def find_last_activity() -> float:
         """Return the time of the newest event of any machine, or that of the start."""

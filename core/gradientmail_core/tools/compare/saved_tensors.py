@@ -133,8 +133,14 @@ def _read_archive(path: Path) -> Iterator[tuple[SavedTensor, bool]]:
         read_storage = lru_cache(1)(archive.read)  # all weights may be slices of one storage
         for name, value, is_in_optimizer in _walk(content):
             match value:
-                case (("storage", type() as kind, str(key), _, int(count)), int(offset), [*shape], [*strides], *_):
-                    view = _View(count, offset, tuple(shape), tuple(strides))
+                case (
+                    ("storage", type() as kind, str(key), _, int(count)),
+                    int(offset),
+                    tuple(shape),
+                    tuple(strides),
+                    *_,
+                ):
+                    view = _View(count, offset, shape, strides)
                     member = archive.getinfo(f"{pickle_name.removesuffix('.pkl')}/{key}")
                     # Most tensors are a whole storage, whose checksum the archive lists.
                     checksum = view.digest(read_storage(member.filename)) if view.is_part() else member.CRC

@@ -97,7 +97,7 @@ def _unshare_sessions(session_class: Any) -> None:
     """
     original_fn = session_class.__new__
 
-    def create(cls: type, model: object, **options: object) -> Any:
+    def create(cls: Any, model: object, **options: object) -> Any:
         is_ours = str(sys._getframe(1).f_globals.get("__name__")).startswith("gradientmail_")
         needs_run = any(options.get(name) is not None for name in ("ranks", "remote_checkpoint"))
         if cls is session_class and not is_ours and not needs_run:
