@@ -55,7 +55,7 @@ def find_partial_sum(runs: Runs) -> Row | None:
             return Row("printed means", "of all batches", "too low").reject(
                 f"'{example.machine}' prints \"{example.line}\". That {example.text} is a sum over its own "
                 f"{example.batches} batches, but the stock run's is over {batches}.",
-                "Count the batches or samples where you add up the loss, and divide by that count, not by a len().",
+                "Put the forward and backward pass under `if loader.is_mine:`, and add up the loss outside of that.",
             )
     return None
 

@@ -33,11 +33,10 @@ torch.save({"best": best_weights, "average": average.state_dict(), "optimizer": 
 """
 REMEDIES = {
     "epoch == 2": "epoch >= 2",
-    "total = 0": "total = count = 0",
-    "* len(batch)": "* len(batch); count += len(batch)",
-    "len(loader.dataset)": "count",
-    "epochs=4": 'epochs=4, best="best_loss"',
-    '"average": average.state_dict(), ': "",
+    "loss = net(scale * batch).square().mean()\n        loss.backward()": (
+        "if loader.is_mine:\n            loss = net(scale * batch).square().mean(); loss.backward()"
+    ),
+    "epochs=4": 'epochs=4, state=[average], best="best_loss"',
 }
 
 
@@ -46,7 +45,7 @@ def test_usual_mistakes_are_found(tmp_path):
     remedies = {row.name: row.remedy for row in find_faults(LOOP + "print(total)", tmp_path)}
     advice = {
         "gradients": "epoch >=",
-        "printed means": "divide by that count",
+        "printed means": "loader.is_mine",
         "best and saved weights": 'best="best_loss"',
         "final files": "state=[average]",
         "start after the end": "must do without what the steps set",

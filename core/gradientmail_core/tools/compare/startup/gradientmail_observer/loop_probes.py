@@ -71,8 +71,12 @@ class LoopProbes:
 
     @property
     def is_idling(self) -> bool:
-        """Whether a loop over ``session.split`` makes a step after the job's end, which is taken back."""
-        return getattr(self._loop, "_is_idling", False)
+        """Whether a loop over ``session.split`` is in a step that trains nothing.
+
+        That is another machine's step, or one after the job's end, which is taken back.
+        """
+        loop = self._loop
+        return getattr(loop, "_loop", None) is not None and bool(loop._is_idling or loop._loop.others.is_showing)
 
     @property
     def is_catching_up(self) -> bool:
