@@ -3,6 +3,7 @@
 python -m benchmarks.hosts mailbox   # 100 MB against scp, and a small request against the round trip
 python -m benchmarks.hosts start     # what a second start adds before the host's script runs
 python -m benchmarks.hosts files     # the same with 100,000 files, and the longest silence of the terminal
+python -m benchmarks.hosts timeline  # a second start, from the command to the first steps, and from the last to the end
 python -m benchmarks.hosts job       # a job on two machines against one, by the clock
 """
 
@@ -19,6 +20,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.hosts.many_files import measure_many_files
+from benchmarks.hosts.timeline import measure_timeline
 from gradientmail_core import open_mailbox
 from tests.core.hosts.lab import Lab, open_lab
 
@@ -116,8 +118,8 @@ def measure_job(lab: Lab, flags: list[str], steps: int, is_remote: bool) -> None
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("mailbox", "start", "files", "job"))
-    parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("what", choices=("mailbox", "start", "files", "timeline", "job"))
+    parser.add_argument("--steps", type=int, help="default: 300 for job, 60 for timeline")
     parser.add_argument("--no-local", action="store_true", help="two hosts, instead of this computer and one")
     parser.add_argument("--install", action="store_true", help="hosts download this environment's packages")
     options = parser.parse_args()
@@ -132,8 +134,10 @@ def main() -> None:
             measure_start(lab, flags)
         elif options.what == "files":
             measure_many_files(lab, flags)
+        elif options.what == "timeline":
+            measure_timeline(lab, flags, options.steps or 60)
         else:
-            measure_job(lab, flags, options.steps, options.no_local)
+            measure_job(lab, flags, options.steps or 300, options.no_local)
 
 
 if __name__ == "__main__":

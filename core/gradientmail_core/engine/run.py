@@ -9,7 +9,7 @@ from gradientmail_core.algorithms.job_rules import RULES, JobRules
 from gradientmail_core.algorithms.outer_optimizers import Isotropic
 from gradientmail_core.engine.reported_loss import TrainingLoss
 from gradientmail_core.events import Callback
-from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.mailbox.base import Mailbox, SupportsNotices
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import Manifest
@@ -70,6 +70,8 @@ class Host:
     """Checks before each write of ``mailbox`` that the run is still there; None for a process that joins no run."""
     outer: Mailbox | None = None
     """The whole mailbox, if the run may be in one of its folders. Its requests aren't retried."""
+    notifier: SupportsNotices | None = None
+    """The store behind ``mailbox``, if it may be able to tell when an object arrives."""
 
     def confine_writes(self, manifest: Manifest) -> None:
         """From now on, allow writes only while the mailbox holds this run. Does nothing without a ``guard``."""

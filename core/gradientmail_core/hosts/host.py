@@ -44,6 +44,8 @@ from gradientmail_core.utils.polling import Polling
 
 AGENT: Final = "gradientmail_core.hosts.agent.login"
 POLL_SECONDS: Final = 0.25
+AWAITED_POLL_SECONDS: Final = 0.05
+"""The pause between two polls while the host's script waits for this computer, or this computer for its end."""
 RECONNECTING: Final = Polling(share=0.5, floor=1.0)
 LONGEST_PAUSE: Final = 15.0
 """The longest pause between two logins, in seconds. Firewalls commonly block an address after six in half a minute."""
@@ -109,6 +111,7 @@ class Host:
         self._begun_logs: set[Path] = set()
         self._thread = threading.Thread(target=self._keep_connected, name=f"gradientmail-{name}", daemon=True)
         self._thread.start()
+        supplies.packages.read_ahead()
 
     @property
     def was_reached(self) -> bool:
@@ -321,11 +324,17 @@ class Host:
                 self._prepare(link, greeting)
             if self._stop_call is not None:
                 link.call(self._stop_call)
-            while not self._dismissed.wait(POLL_SECONDS):
+            while not self._dismissed.wait(self._choose_pause()):
                 self._poll(link)
         finally:
             self._lost_at = time.monotonic()
         link.ended.wait()
+
+    def _choose_pause(self) -> float:
+        """Return the seconds until the next poll. They are few while a poll would end somebody's wait."""
+        is_script_waiting = any(state.waits_for_lead for state in self.states)
+        is_ending = self._stop_call is not None or any(state.has_left for state in self.states)
+        return AWAITED_POLL_SECONDS if self.is_running and (is_script_waiting or is_ending) else POLL_SECONDS
 
     def _prepare(self, link: Link, greeting: dict[str, Any]) -> None:
         """Find out how the host reaches the mailbox, send the files and packages, and start the script there.
@@ -374,6 +383,8 @@ class Host:
             if has_just_failed and reply["free"] < FULL_DISK_BYTES:
                 self._write_log(log, "\nNo space left on the host's disk\n", is_shown=False)
             self.lines.follow(before, state, log, self._shipment.find_remedy if self._shipment else None)
+            if state.has_joined and not before.has_joined and not number:
+                link.call(Message({"do": "measure_installation"}))  # now, so that the run's end needn't wait for it
             if before.is_running and state.was_signalled:
                 self._may_reboot_until = time.monotonic() + SHUTDOWN_SECONDS
                 if self._stop_call is None and not state.is_released and not state.is_running:

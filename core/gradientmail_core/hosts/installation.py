@@ -55,10 +55,10 @@ class Installation:
     def __init__(self, supplies: Supplies, host: Recipient, link: Link, greeting: dict[str, Any], lines: Lines):
         self.left_out: dict[str, AbsentPackage] = {}
         self._supply = supplies.packages
-        self._own = supplies.packages.installed
         self._link = link
         self._lines = lines
         self._given_versions = self._describe_given() if host.settings.python else None
+        self._own = supplies.packages.installed  # these were being read meanwhile
 
         chosen = self._choose_packages(host, greeting["platform"], "obstore" if supplies.store.is_bucket else "")
         self.local_packages = {package.name: self._supply.read_local(package) for package in chosen if package.is_local}

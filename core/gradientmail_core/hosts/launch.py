@@ -1,5 +1,6 @@
 """The launcher's main loop: starts the nodes of this computer and of its hosts, and supervises the job."""
 
+import gc
 import os
 import shlex
 import signal
@@ -40,7 +41,8 @@ from gradientmail_core.utils.keep_awake import keep_awake
 from gradientmail_core.utils.launch_environment import LAST_MAILBOX
 from gradientmail_core.utils.polling import LISTING
 
-POLL_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.04
+"""A pass of the main loop only reads attributes, and the start and the end each wait for several."""
 REBOOT_SECONDS: Final = 900.0
 """The time that a host gets to come back if the job depends on it. A server with GPUs can take ten minutes to boot."""
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -145,6 +147,7 @@ class Launch:
             self._mailboxes.close()
             if rented := [host.name for host in self._hosts.values() if host.is_rented]:
                 tell(f"The command of --when-done hasn't run on {join_names(rented, shown=16)}.")
+            gc.freeze()  # the process is about to end, and Python's last collection would delay that by half a second
 
     def _note_signal(self, number: int, frame: object) -> None:
         """Record a signal. The first one raises :class:`_Signalled`, which interrupts the main loop."""

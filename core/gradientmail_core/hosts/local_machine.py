@@ -14,6 +14,7 @@ from gradientmail_core.hosts.options.settings import Settings, make_own_folder
 from gradientmail_core.hosts.terminal.lines import Lines, tell
 from gradientmail_core.launcher.process import make_hooked_environment
 from gradientmail_core.utils.launch_environment import HOSTS
+from gradientmail_core.utils.launcher_time import describe_launcher_time
 
 
 class LocalMachine:
@@ -93,7 +94,7 @@ def _make_commands(settings: Settings) -> list[NodeCommand]:
     if not settings.trains_here:
         return []
     machine = settings.machine
-    variables = make_hooked_environment(settings.variables)
+    variables = make_hooked_environment(settings.variables) | describe_launcher_time()
     if settings.hosts:
         variables[HOSTS] = "1"
     commands = [

@@ -21,6 +21,7 @@ from gradientmail_core.launcher.startup.gradientmail_hub import LENDER, LENT_LIS
 from gradientmail_core.ssh.link import Link
 from gradientmail_core.ssh.program import PACKAGE
 from gradientmail_core.utils.launch_environment import HOSTS, RANDOM_STATES
+from gradientmail_core.utils.launcher_time import describe_launcher_time
 from gradientmail_core.utils.user_text import ENV_PREFIX
 
 
@@ -90,6 +91,7 @@ class Shipment:
         variables[ENV_PREFIX + "MAILBOX"] = access.url or self._greeting["relay"]
         variables[ENV_PREFIX + "NODE"] = self._host.node
         variables[HOSTS] = "1"
+        variables |= describe_launcher_time()
         variables[LENT_LIST] = f"{self._root}/{LENT}"
         variables["PYTHONUNBUFFERED"] = "1"  # its output goes to a file
         variables[WITHHELD] = " ".join(list_withheld(inherited, project.left_out))

@@ -7,6 +7,7 @@ has had::
     job/verdicts/{steps:010d}
 """
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
@@ -31,6 +32,8 @@ COSTLY_FOLLOWING: Final = 0.25
 
 Two machines then lose over half of what the second one could add.
 """
+COSTLY_START: Final = 0.25
+"""The fraction of a command's time outside the training from which the advice blames that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +65,26 @@ class Verdict:
     def __str__(self) -> str:
         return self.describe()
 
-    def describe(self, following: float = 0.0) -> str:
+    def describe(self, following: float = 0.0, starting: float | None = None) -> str:
         """Return the verdict as text for the user, with advice if the machines have saved little time.
 
         Args:
             following: The fraction of this node's time that went into hooks for the steps of other nodes.
+            starting: The fraction of the command's time that went into its start; None if the speed-up leaves that out.
         """
-        text = f"Together, the machines trained about {self.speed_up:.1f} times as fast as the fastest one"
+        speed_up = math.floor(round(10 * self.speed_up, 3)) / 10  # rounding up would promise too much
+        text = f"Together, the machines trained about {speed_up:.1f} times as fast as the fastest one"
         if self.untimed_steps:
             text += f" in the last {count_of(self.steps - self.untimed_steps, 'step')}"
+        if starting is not None:
+            text += ", counting the start"
         if self.is_worth_it or 2 * self.untimed_steps > self.steps:  # the end of a job says little about all of it
             return text
         if self.speed_up >= LEAST_SPEED_UP:
             text += f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone"
         advice = "Unless one was late or lost, the job may be too short for its link: see `gradientmail plan --help`"
+        if starting is not None and starting > COSTLY_START:
+            advice = f"Starting and ending took {starting:.0%} of the time, so a longer job gains more"
         if following > COSTLY_FOLLOWING:
             advice = (
                 "Each machine runs your callbacks and saves your checkpoints for the others' steps too, which took "

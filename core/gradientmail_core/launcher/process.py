@@ -15,6 +15,7 @@ from typing import Final
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.launcher import watcher
 from gradientmail_core.session.runtime.environment_variables import LAUNCHED
+from gradientmail_core.utils.launcher_time import describe_launcher_time
 
 STARTUP: Final = Path(__file__).with_name("startup")
 WITHOUT_ENVIRONMENT: Final = ("docker", "podman", "kubectl", "ssh", "sudo")
@@ -87,7 +88,7 @@ def become(program: str, words: Sequence[str], variables: Mapping[str, str]) -> 
         ConfigurationError: If the command can't be started.
     """
     mark = tempfile.mkdtemp(prefix="gradientmail-run-")
-    environment = {**make_hooked_environment(variables), LAUNCHED: mark}
+    environment = {**make_hooked_environment(variables), **describe_launcher_time(), LAUNCHED: mark}
     try:
         if os.name == "nt":
             return run_as_child([program, *words[1:]], environment)

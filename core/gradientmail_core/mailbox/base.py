@@ -166,6 +166,15 @@ class SupportsFullListing(Protocol):
         ...
 
 
+@runtime_checkable
+class SupportsNotices(Protocol):
+    """A mailbox that may be able to tell when an object arrives. That only shortens a wait: readers still poll."""
+
+    async def wait_for(self, key: str) -> bool:
+        """Return True as soon as the object seems to exist, or False at any time if this can't tell."""
+        ...
+
+
 def as_bytes(buffer: memoryview) -> bytes:
     """Return a buffer from :mod:`~gradientmail_core.utils.large_arrays` as the result of :meth:`Mailbox.get`.
 

@@ -67,6 +67,11 @@ class DirectoryMailbox:
         """Delete an object if it exists, and the folders that are empty afterwards."""
         await self._run(lambda: self._files.delete(key), self._flusher)
 
+    async def wait_for(self, key: str) -> bool:
+        """Return True as soon as the object's file exists, or False if this can't tell."""
+        arrival = self._files.watch(key)
+        return arrival is not None and await asyncio.wrap_future(arrival)
+
     async def close(self) -> None:
         """Wait until everything is written to disk, at most :data:`CLOSE_SECONDS`, and release the threads."""
         if not self._closed:

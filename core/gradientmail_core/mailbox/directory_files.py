@@ -28,7 +28,7 @@ import stat
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Executor
+from concurrent.futures import Executor, Future
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -41,6 +41,7 @@ from gradientmail_core.errors import (
     MailboxUnavailable,
     MailboxUnsupported,
 )
+from gradientmail_core.mailbox.file_arrivals import FileArrivals
 from gradientmail_core.mailbox.request_checks import check_key, check_prefix, check_size, is_valid_key
 
 T = TypeVar("T")
@@ -83,6 +84,8 @@ class DirectoryFiles:
         self.root = _prepare_root(Path(path).expanduser().absolute(), must_exist)
         self._flusher = flusher
         self._is_local = is_on_local_file_system(self.root)
+        # Only Linux tells the kind of a file system. Elsewhere, a directory is most likely on the computer's own disk.
+        self._arrivals = FileArrivals() if self._is_local or sys.platform != "linux" else None
 
     def translate_errors(self, work: Callable[[], T]) -> T:
         """Return the result of ``work``. An error of the file system becomes a :class:`MailboxError`."""
@@ -163,6 +166,13 @@ class DirectoryFiles:
             folder_depth = len(path.relative_to(self.root).parts) - 1
             for directory in tuple(path.parents)[:folder_depth]:
                 os.rmdir(directory)
+
+    def watch(self, key: str) -> Future[bool] | None:
+        """Return a future that gets True when an object appears, without blocking. It may be cancelled.
+
+        Returns None on a network file system, where each look would be a request, and misses are cached.
+        """
+        return self._arrivals.watch(str(self._resolve_path(key))) if self._arrivals else None
 
     def _check_root(self) -> None:
         """Raise :class:`OSError` if the mailbox's whole directory is missing, for example because it isn't mounted."""

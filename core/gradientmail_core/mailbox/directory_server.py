@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import json
 import os
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.mailbox.directory_files import DirectoryFiles
+from gradientmail_core.mailbox.file_arrivals import settle
 from gradientmail_core.ssh.link import Link, Message, allocate_bytes, refuse
 from gradientmail_core.ssh.streams import open_pipe
 from gradientmail_core.utils.keep_awake import keep_awake
@@ -36,13 +37,18 @@ class DirectoryServer:
         self._flusher = ThreadPoolExecutor(1, "gradientmail-flush")
         self._files: DirectoryFiles | None = None
 
-    def answer(self, call: Message) -> Message:
-        """Carry out one mailbox request and return the reply. Raises what a :class:`DirectoryMailbox` would."""
+    def answer(self, call: Message) -> Message | Future[Message]:
+        """Carry out one mailbox request and return the reply. Raises what a :class:`DirectoryMailbox` would.
+
+        A wait for an object returns a future, so that the caller can cancel it.
+        """
         if self._was_open and self._files is None and not os.path.isdir(os.path.expanduser(self._path)):
             # After a reboot, its disk may not be mounted yet. A new directory in its place would split the run.
             raise MailboxUnavailable(f"The directory {self._path} is missing.", "Check that its disk is mounted.")
         files = self._files or DirectoryFiles(self._path, self._must_exist, self._flusher)
         self._files = files
+        if call.head["do"] == "wait_for":
+            return _announce(files.watch(call.head["key"]))
         return files.translate_errors(lambda: self._carry_out(files, call))
 
     def _carry_out(self, files: DirectoryFiles, call: Message) -> Message:
@@ -66,6 +72,16 @@ class DirectoryServer:
         if head["do"] == "read_time":
             return Message({"time": files.read_time()})
         return refuse(call)
+
+
+def _announce(arrival: Future[bool] | None) -> Message | Future[Message]:
+    """Return the reply to a wait for an object. Cancelling the reply ends the wait."""
+    if arrival is None:
+        return Message({"is_found": False})
+    reply: Future[Message] = Future()
+    arrival.add_done_callback(lambda done: settle(reply, Message({"is_found": not done.cancelled() and done.result()})))
+    reply.add_done_callback(lambda _: arrival.cancel())
+    return reply
 
 
 def main(path: str, must_exist: bool, was_open: bool) -> None:

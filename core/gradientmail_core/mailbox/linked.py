@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from concurrent.futures import Future
 from contextlib import suppress
 
-from gradientmail_core.errors import MailboxDenied, MailboxUnavailable
+from gradientmail_core.errors import MailboxDenied, MailboxError, MailboxUnavailable
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, MailboxGone, as_bytes
 from gradientmail_core.mailbox.daemon_threads import DaemonThreadPool
 from gradientmail_core.mailbox.request_checks import check_key, check_prefix, check_size, is_valid_key
@@ -66,6 +66,13 @@ class LinkedMailbox:
     async def delete(self, key: str) -> None:
         """Delete an object from the remote directory, if it exists."""
         await self._request("delete", key=check_key(key))
+
+    async def wait_for(self, key: str) -> bool:
+        """Return True as soon as the remote machine reports the object, or False if it can't tell or be reached."""
+        if self._route.link is not None:  # a notice isn't worth a login
+            with suppress(MailboxError):
+                return bool((await self._request("wait_for", key=check_key(key))).head.get("is_found"))
+        return False
 
     async def close(self) -> None:
         """Close the connection. Later requests raise :class:`MailboxGone`."""

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, check_key
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, SupportsNotices, check_key
 
 
 class NestedMailbox:
@@ -42,6 +42,10 @@ class NestedMailbox:
     async def delete(self, key: str) -> None:
         """Delete an object from the folder, if it exists."""
         await self.outer.delete(self._prefix + key)
+
+    async def wait_for(self, key: str) -> bool:
+        """Return True as soon as the object seems to be in the folder, or False if the outer mailbox can't tell."""
+        return isinstance(self.outer, SupportsNotices) and await self.outer.wait_for(self._prefix + key)
 
     async def close(self) -> None:
         """Close the outer mailbox."""

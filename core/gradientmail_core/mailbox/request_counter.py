@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper, SupportsNotices
 from gradientmail_core.mailbox.prices import S3
 
 CounterName: TypeAlias = Literal["gets", "puts", "creates", "lists", "deletes", "bytes_up", "bytes_down"]
@@ -89,6 +89,10 @@ class MeteredMailbox(MailboxWrapper):
         """Count the request, and delete the object from the inner mailbox."""
         self._count("deletes")
         await self._inner.delete(key)
+
+    async def wait_for(self, key: str) -> bool:
+        """Return True as soon as the object seems to exist, or False if the inner mailbox can't tell. It is free."""
+        return isinstance(self._inner, SupportsNotices) and await self._inner.wait_for(key)
 
     def _count(self, name: CounterName, amount: int = 1) -> None:
         """Add ``amount`` to the usage counter called ``name``."""

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final
@@ -21,6 +22,7 @@ from gradientmail_core.script_hosts.mailbox_choice import describe_mailbox
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.script_hosts.script_start import ScriptStart, describe_start
 from gradientmail_core.utils.launch_environment import HOSTS, LAUNCHED, REPORT, SCRIPT_FOLDER
+from gradientmail_core.utils.launcher_time import LAUNCHER_SECONDS
 from gradientmail_core.utils.user_text import ENV_PREFIX
 
 LAUNCHER: Final = "gradientmail_core.hosts.script_launch"
@@ -103,7 +105,9 @@ class HostStarter:
         importlib.import_module(EARLIER_LOADS).begin_notes(str(folder.path / "loads"))
         report(is_stopped=False)  # an earlier training may have been interrupted
         request = {"script": asdict(self._script), "hosts": self._describe_hosts(), "min_nodes": min_nodes}
+        started_at = time.monotonic()
         _start_launcher(self._script.folder, variables, request)
+        os.environ[LAUNCHER_SECONDS] = f"{time.monotonic() - started_at:.2f}"
         os.environ[HOSTS] = "1"
 
     def _pass_to_command(self) -> None:

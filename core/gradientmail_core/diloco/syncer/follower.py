@@ -7,6 +7,7 @@ slow does no harm.
 """
 
 import math
+from contextlib import closing
 from dataclasses import replace
 
 from gradientmail_core.diloco.aggregator.aggregator import Aggregator, RoundOutcome
@@ -18,10 +19,11 @@ from gradientmail_core.diloco.rounds.takeover_timeout import (
     estimate_transfer_seconds,
     overdue_after,
 )
+from gradientmail_core.engine.notices import Notices
 from gradientmail_core.events import RoundTakenOver
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.create_once import Created, create_once
-from gradientmail_core.protocol.keys import MAX_CLAIMS, ClaimKey
+from gradientmail_core.protocol.keys import MAX_CLAIMS, ClaimKey, commit_key
 from gradientmail_core.protocol.records import Claim, parse_claim
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.utils.polling import PAID
@@ -49,6 +51,11 @@ class Follower:
         If the aggregator is gone or the round is overdue, this node may aggregate the round itself. While it waits, it
         prompts its learner for an early snapshot if the round needs one.
         """
+        with closing(Notices(self._host.notifier, self._state.waker)) as notices:
+            return await self._follow(notices)
+
+    async def _follow(self, notices: Notices) -> RoundOutcome:
+        """Do the work of :meth:`follow`. It also asks for the commit when the ``notices`` say that it has arrived."""
         clock = self._host.clock
         state = self._state
         listed_at = -math.inf
@@ -57,8 +64,10 @@ class Follower:
             now = clock.now()
             self._prompter.break_deadlock(now)
 
+            if state.waiting_since is not None:
+                notices.expect([commit_key(state.round.number, 0)])  # later slots only follow a damaged record
             poll_at = self._next_poll_at()
-            if now >= poll_at:
+            if notices.take() or now >= poll_at:
                 commit = await read_round(self._host.mailbox, self._run.id, state.round.number)
                 if isinstance(commit, CommittedRound):
                     return RoundOutcome(commit, self._note_commit(now))

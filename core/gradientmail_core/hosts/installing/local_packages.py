@@ -6,6 +6,7 @@ import shlex
 import threading
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -125,7 +126,7 @@ def _describe_bulk(package: Package, bulk: dict[Path, list[File]]) -> str:
 class PackageSupply:
     """This computer's packages, for the threads of all hosts.
 
-    They are read once, when the first host asks, so that this computer trains sooner.
+    They are read once, and only after this computer's script has started, so that it trains sooner.
     """
 
     def __init__(self, settings: Settings, project: Project) -> None:
@@ -135,7 +136,17 @@ class PackageSupply:
         self._read_packages = cache(lambda: read_packages(find_python(settings.words[0])))
         self._local_packages: dict[str, LocalPackage] = {}
         self._make_finder = cache(lambda: EditFinder(self.installed))
+        self._examining = threading.Lock()
         self._edits: dict[str, Edits] = {}
+
+    def read_ahead(self) -> None:
+        """Begin to read the packages and to look for edits in the background, while a host logs in."""
+
+        def read() -> None:
+            with suppress(Exception):  # a host's own call fails again, and reports that
+                self.find_edits(package for package in self.installed.by_name.values() if not package.is_local)
+
+        threading.Thread(target=read, name="gradientmail-packages", daemon=True).start()
 
     @property
     def installed(self) -> Packages:
@@ -158,8 +169,10 @@ class PackageSupply:
 
     def find_edits(self, packages: Iterable[Package]) -> dict[str, Edits]:
         """Return the user's edits of these packages, by name. Each package is examined once."""
+        names = [package.name for package in packages]
         with self._reading:
-            names = [package.name for package in packages]
+            finder = self._make_finder()
+        with self._examining:  # hosts get their files meanwhile
             for name in set(names) - set(self._edits):
-                self._edits[name] = self._make_finder().find_edits(self.installed.by_name[name])
+                self._edits[name] = finder.find_edits(self.installed.by_name[name])
             return {name: self._edits[name] for name in names if self._edits[name]}

@@ -129,9 +129,10 @@ def _read_originals(package: Package) -> Mapping[str, _Original]:
         originals = {name: _Original(None, digest) for name, digest in package.conda.hashes.items()}
     else:
         record = package.installed.read_text("RECORD") if package.installed else None
+        lines = [line for line in (record or "").splitlines() if not line.endswith(".pyc,,")]  # nearly half of them
         originals = {
             row[0]: _Original(int(row[2]) if row[2].isdigit() else None, row[1].partition("=")[2])
-            for row in csv.reader((record or "").splitlines())
+            for row in csv.reader(lines)
             if len(row) == 3
         }
     return {

@@ -1,5 +1,6 @@
 """Times a node's steps without the run's overhead, to estimate how long the node would have trained alone."""
 
+import os
 import time
 from array import array
 from collections import deque
@@ -7,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from statistics import median
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 
 from gradientmail_core.algorithms.speed_up_estimate import (
     LEAST_SPEED_UP,
@@ -19,11 +20,16 @@ from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT
 from gradientmail_core.events import JobSummary
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.share import JobShare
+from gradientmail_core.job.stopwatch import OutsideTraining, divide_command, estimate_from_quiet_steps
 from gradientmail_core.job.verdict import UNTIMED_SHARE, Verdict, agree_on_verdict
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import TRAINING_STATES
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.runtime.wiring import Parts
+from gradientmail_core.sinks.launched_nodes import has_hosts
 from gradientmail_core.utils.clock import SystemClock
+from gradientmail_core.utils.launch_environment import LAUNCHED, is_launched
+from gradientmail_core.utils.launcher_time import read_launcher_seconds, read_queued_seconds
+from gradientmail_core.utils.process_start import find_process_start
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch.device_pauses import DevicePause
@@ -65,6 +71,8 @@ class StepTimes:
         """Copies on GPUs that aren't subtracted yet: the step's index, the timer, and the thread's CPU seconds."""
         self._seconds = array("f")
         """The duration of each step."""
+        self._background_seconds = array("f")
+        """For each step, how long the node's other threads have worked meanwhile."""
         self._copy_seconds = 0.0
         """The time of the current step's copies on the CPU."""
         self._thread_seconds = 0.0
@@ -124,13 +132,18 @@ class StepTimes:
         self._thread_time = time.thread_time()
         self._thread_seconds += self._thread_time - before
         self._copy_seconds = 0.0
+        self._background_seconds.append(background - self._last_background)
         self._last_background = background
         self._subtract_pauses()
 
     def estimate_alone(self, steps: int) -> float:
-        """Estimate how many seconds this machine would need for ``steps`` steps without GradientMail."""
+        """Estimate how many seconds this machine would need for ``steps`` steps without GradientMail.
+
+        Processor clocks and the quiet steps each show a part of what merging has cost, so the lower estimate counts.
+        """
         background_seconds = self._last_background - self._first_background
-        return estimate_alone_seconds(self._seconds, steps, self._thread_seconds, background_seconds)
+        by_clocks = estimate_alone_seconds(self._seconds, steps, self._thread_seconds, background_seconds)
+        return min(by_clocks, estimate_from_quiet_steps(self._seconds, self._background_seconds, steps))
 
 
 class JobTimer:
@@ -138,6 +151,9 @@ class JobTimer:
 
     ``SessionJob`` owns it, on rank 0. ``started_at`` is when the session began to join, by ``time.monotonic``.
     """
+
+    _has_timed_start: ClassVar[bool] = False
+    """Whether an earlier job of this process has trained. The command's start counts only for the first."""
 
     def __init__(self, parts: Parts, share: JobShare, pace: JobPace, started_at: float) -> None:
         self._share = share
@@ -150,6 +166,9 @@ class JobTimer:
         self._nodes = parts.engine.run_view.nodes
         self.times = StepTimes(on_processor=is_on_cpu(parts.model), devices=find_devices(parts.model))
         self._opened_at = 0.0
+        self._counts_start = is_launched() and not JobTimer._has_timed_start
+        """Whether the verdict is for the whole command. Any other process, as of a notebook, may be hours old."""
+        self._queued_seconds = read_queued_seconds()
         self._stepped_at = 0.0
         """When the last step ended, by :meth:`read_busy_clock`."""
         self._done_before = 0
@@ -209,6 +228,7 @@ class JobTimer:
             followed_seconds: The part of it that went into hooks for other nodes' steps, which a lone node would save.
             background: A reading of :meth:`read_background_clock`.
         """
+        JobTimer._has_timed_start = True
         self._own_seconds.append(max(seconds - followed_seconds, _MIN_SECONDS))
         self._followed_seconds += followed_seconds
         self.times.add(self._own_seconds[-1], background)
@@ -261,14 +281,31 @@ class JobTimer:
         alone_seconds = summary.alone_seconds * timed_steps / max(finished, 1)
         untimed_steps = min(self._trained_before, steps - 1) if self._trained_before > UNTIMED_SHARE * steps else 0
         elapsed = max(time.monotonic() - self._opened_at, _MIN_SECONDS)
-        speed_up = min(fastest_ratio * alone_seconds / elapsed, nodes)
+        is_latecomer = untimed_steps > 0 and self._trained_before > self._done_before  # its start has delayed nobody
+        outside = OutsideTraining() if is_latecomer else self._measure_outside()
+        speed_up = min(outside.find_speed_up(fastest_ratio * alone_seconds, elapsed), nodes)
 
         step_worth = min(summary.equivalent_steps / finished, 1.0) if finished else 1.0
         proposal = Verdict(steps, round(step_worth * steps), speed_up, untimed_steps)
         seen_steps = min(finished, summary.own_steps * nodes)
-        if verdict := await agree_on_verdict(host.mailbox, host.clock, proposal, seen_steps):
-            text = verdict.describe(self._followed_seconds / elapsed)
+        # A command with hosts shows one machine's verdict, and only that machine's clock agrees with the user's.
+        verdict = proposal if has_hosts() else await agree_on_verdict(host.mailbox, host.clock, proposal, seen_steps)
+        if verdict is not None:
+            starting = outside.seconds / (outside.seconds + elapsed)
+            shows_start = self._counts_start and not (is_latecomer or verdict.untimed_steps != untimed_steps)
+            text = verdict.describe(self._followed_seconds / elapsed, starting if shows_start else None)
             self._final_summary = replace(summary, is_worth_it=verdict.is_worth_it, verdict=text)
+
+    def _measure_outside(self) -> OutsideTraining:
+        """Return the time outside the training: that of the whole command if it is known, else that of the join."""
+        joining_seconds = self._opened_at - self._started_at
+        if not self._counts_start:
+            return OutsideTraining(added_seconds=joining_seconds)
+        script_seconds = time.time() - find_process_start() - (time.monotonic() - self._started_at)
+        launcher_seconds = read_launcher_seconds()
+        if LAUNCHED not in os.environ:  # with on=, the script has started its launcher, and waited for it
+            script_seconds -= launcher_seconds
+        return divide_command(script_seconds, self._queued_seconds, launcher_seconds, joining_seconds)
 
     def summarize(self) -> JobSummary:
         """Return a summary of the steps and the time since this node joined, and of the time it would need alone.

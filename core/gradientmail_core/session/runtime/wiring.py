@@ -19,6 +19,7 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.access import find_access
+from gradientmail_core.mailbox.base import SupportsNotices
 from gradientmail_core.mailbox.prices import AZURE, BYTES_PER_GB, GCS, OWN_STORE, S3, Prices, find_prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
@@ -187,6 +188,7 @@ def make_host(
         mailbox=RetryingMailbox(store, clock, entropy, emit, policy, access, before_write=guard.check),
         guard=guard,
         outer=outer,
+        notifier=mailbox if isinstance(mailbox, SupportsNotices) else None,
         signer=store if isinstance(store, ProtectedMailbox) else None,
         clock=clock,
         random=entropy,

@@ -83,6 +83,10 @@ class FileCalls:
         """Note that the user's computer has some outputs now. ``body`` is JSON for :meth:`Mirror.mark_fetched`."""
         self._mirror.mark_fetched(json.loads(bytes(body)))
 
+    def do_measure_installation(self) -> None:
+        """Count the bytes of the installed packages, which makes a later :meth:`do_measure` quick."""
+        self._folder.measure_installation(self._mirror.root)
+
     def do_measure(self, seconds: float) -> Message:
         """Reply with the bytes that this project takes on the host, and whether these ``seconds`` sufficed to count.
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import re
 import socket
 import stat
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -38,6 +39,7 @@ class HostFolder:
         self.path = path
         self.is_default = path.name == ".gradientmail"
         self._claim: int | None = None
+        self._installed_sizes: dict[str, dict[tuple[int, int], int]] = {}
 
     def claim(self, slot: Path) -> None:
         """Mark a slot as in use until this process ends. Create the missing caches, marked as ours."""
@@ -67,7 +69,12 @@ class HostFolder:
     def measure_project(self, slot: Path, seconds: float) -> tuple[int, bool]:
         """Return what :func:`measure` does, for a slot, and for the caches unless another project uses them."""
         is_only_project = all(other.parent == slot.parent for other in self.list_slots())
-        return measure([slot, *(self.list_caches() if is_only_project else ())], seconds)
+        return measure([slot, *(self.list_caches() if is_only_project else ())], seconds, self._installed_sizes)
+
+    def measure_installation(self, slot: Path) -> None:
+        """Remember the sizes in the folders that a script doesn't change. They have nearly all of a slot's files."""
+        folders = (slot / "environment", self.path / "cache", self.path / "pythons")
+        self._installed_sizes = {str(folder): _list_sizes([folder], math.inf, {})[0] for folder in folders}
 
 
 def lock_if_unused(slot: Path) -> int | None:
@@ -78,22 +85,37 @@ def lock_if_unused(slot: Path) -> int | None:
         return None
 
 
-def measure(folders: Iterable[Path], seconds: float = float("inf")) -> tuple[int, bool]:
+def measure(
+    folders: Iterable[Path], seconds: float = math.inf, known: Mapping[str, dict[tuple[int, int], int]] | None = None
+) -> tuple[int, bool]:
     """Return the bytes of all files below these folders, and whether these ``seconds`` sufficed to count them.
 
-    A file with several names counts once: uv links its environments to its cache.
+    A file with several names counts once: uv links its environments to its cache. The ``known`` folders aren't read
+    again.
     """
+    sizes, is_complete = _list_sizes(folders, seconds, known or {})
+    return sum(sizes.values()), is_complete
+
+
+def _list_sizes(
+    folders: Iterable[Path], seconds: float, known: Mapping[str, dict[tuple[int, int], int]]
+) -> tuple[dict[tuple[int, int], int], bool]:
+    """Return the size of each file below these folders by its device and inode, and whether the time sufficed."""
     deadline = time.monotonic() + seconds
     sizes: dict[tuple[int, int], int] = {}
     for folder in folders:
-        for parent, _, names in os.walk(folder):
+        for parent, subfolders, names in os.walk(folder):
+            if parent in known:
+                sizes.update(known[parent])
+                subfolders.clear()
+                continue
             if time.monotonic() > deadline:
-                return sum(sizes.values()), False
+                return sizes, False
             for name in names:
                 with suppress(OSError):
                     status = os.lstat(f"{parent}/{name}")
                     sizes[status.st_dev, status.st_ino] = status.st_size if stat.S_ISREG(status.st_mode) else 0
-    return sum(sizes.values()), True
+    return sizes, True
 
 
 def _lock(slot: Path, operation: int) -> int:

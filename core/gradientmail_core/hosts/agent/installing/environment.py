@@ -9,16 +9,18 @@ import re
 import shlex
 import shutil
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.hosts.agent.installing import uv
 from gradientmail_core.hosts.agent.installing.caches import place_caches
 from gradientmail_core.hosts.agent.installing.frameworks import COMPANIONS, TITLES, Frameworks, quote_error
-from gradientmail_core.hosts.agent.installing.gpu_facts import GpuFacts, name_nvidia_gpus, read_gpu_facts, try_gpus
+from gradientmail_core.hosts.agent.installing.gpu_facts import GpuFacts, name_nvidia_gpus, read_gpu_facts
+from gradientmail_core.hosts.agent.installing.gpu_trials import GpuTrials
 from gradientmail_core.hosts.agent.installing.install_progress import InstallProgress
 from gradientmail_core.hosts.agent.installing.installer import Installer, read_name
 from gradientmail_core.hosts.agent.installing.overlay import Overlay
@@ -69,6 +71,7 @@ class Environment:
         self._folder = root / ("extra" if self._is_given else "environment")
         self._stamp = self._folder / "installed.json"
         self._given_sites: dict[str, Path] = {}
+        self._given_versions: dict[str, str] = {}
         self.python = _find_python(given) if given else self._folder / "bin" / "python"
         self.progress = InstallProgress()
 
@@ -98,6 +101,7 @@ class Environment:
             raise ConfigurationError("{} is Python {}.{}.".format(self.python, *description["python"]), remedy)
         packages = description["packages"]
         self._given_sites = {read_name(name): Path(site) for name, _, site in reversed(packages)}
+        self._given_versions = {read_name(name): version for name, version, _ in reversed(packages)}
         return {**description, "packages": [[name, version] for name, version, _ in packages]}
 
     def hash_given_files(self, package: str, names: list[str]) -> list[str | None]:
@@ -155,7 +159,7 @@ class Environment:
             warnings += [f"its index {address} doesn't answer." for address in installer.dead_sources]
 
         if self._is_given:
-            for framework, output in self._find_gpu_errors(self._given_sites, gpus).items():
+            for framework, output in self._find_gpu_errors(self._given_versions, gpus).items():
                 warnings.append(
                     f"the {TITLES[framework]} of --python can't use its GPU:{quote_error(output)} "
                     f"So {TITLES[framework]} trains on its CPU, if at all. Without --python, it gets a suitable build."
@@ -180,7 +184,7 @@ class Environment:
     def activate(self, paths: list[str]) -> dict[str, str]:
         """Return the variables, such as PATH and PYTHONPATH, that make a command run in this environment.
 
-        With ``--python``, it also compiles the packages that we brought to bytecode.
+        With ``--python``, it also begins to compile the packages that we brought to bytecode.
 
         Args:
             paths: The folders that the command imports from, besides the environment.
@@ -198,13 +202,17 @@ class Environment:
         if self._is_given:
             paths = [*paths, str(self._folder)]
             variables["PYTHONDONTWRITEBYTECODE"] = "1"
-            with suppress(ToolFailed):  # otherwise each process would compile our own files again
-                self._tools.run(self.python, "-B", "-m", "compileall", "-qq", self._root / "packages", self._folder)
+            threading.Thread(target=self._compile, name="gradientmail-compile", daemon=True).start()
         return {**variables, "PYTHONPATH": os.pathsep.join(paths), PATHS: os.pathsep.join(paths)}
 
     def name_gpus(self) -> list[str]:
         """Return the model name of each NVIDIA GPU of this host; an empty list if ``nvidia-smi`` fails."""
         return name_nvidia_gpus(self._tools)
+
+    def _compile(self) -> None:
+        """Compile the packages that we brought, or each process would do it again. The script needn't wait for that."""
+        with suppress(GradientMailError, OSError):
+            self._tools.run(self.python, "-B", "-m", "compileall", "-qq", self._root / "packages", self._folder)
 
     def _make_installer(self) -> Installer:
         """Return an installer for this environment."""
@@ -295,13 +303,16 @@ class Environment:
         installer.install_each(lacking, "--no-deps", alternatives=alternatives)
         installer.install_missing()
 
-    def _find_gpu_errors(self, packages: Mapping[str, object], gpus: GpuFacts) -> dict[str, str]:
-        """Return the output of each framework among the ``packages`` that can't use the GPUs, by its name.
+    def _find_gpu_errors(self, versions: Mapping[str, str], gpus: GpuFacts) -> dict[str, str]:
+        """Return the output of each framework among the packages in ``versions`` that can't use the GPUs, by name.
 
         Every start asks, because a driver can break in between, and a trainer then takes the CPU without a word.
         """
-        frameworks = [name for name in TITLES if name in packages]
-        outputs = {name: try_gpus(self._tools, self.python, name, gpus) for name in frameworks}
+        trials = GpuTrials(self._tools, self.python, self._folder / "gpu-trial")
+        outputs = {}
+        for name in (name for name in TITLES if name in versions):
+            site = self._given_sites[name] if self._is_given else self._make_installer().site
+            outputs[name] = trials.find_error(name, site, versions, gpus)
         return {name: output for name, output in outputs.items() if output}
 
 
