@@ -24,7 +24,15 @@ from typing import Final, TypeAlias, TypeGuard
 
 from gradientmail_core.errors import ConfigurationError, MailboxUnavailable, PayloadTooLarge, RunMismatch
 from gradientmail_core.events import ObjectIgnored
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper, check_size
+from gradientmail_core.mailbox.base import (
+    Body,
+    CreateOutcome,
+    Entry,
+    Mailbox,
+    MailboxWrapper,
+    SupportsNotices,
+    check_size,
+)
 from gradientmail_core.mailbox.invitations_and_keys import (
     SIGNATURE_BYTES,
     Invitation,
@@ -188,6 +196,11 @@ class ProtectedMailbox(MailboxWrapper):
         if not self._is_permanent(key):
             return None
         return await self._restore(keys, key, limit, was_altered=isinstance(body, _Altered))
+
+    async def wait_for(self, key: str) -> bool:
+        """Return True as soon as something is stored under the object's signed name, or False if this can't tell."""
+        name = None if self._keys is None else self._sign_name(self._keys, key)
+        return name is not None and isinstance(self._inner, SupportsNotices) and await self._inner.wait_for(name)
 
     async def put(self, key: str, body: Body) -> None:
         """Sign or encrypt an object, and write it under its signed name. Creates the keys of a new run first."""

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -102,11 +102,13 @@ class HostStarter:
         }
         if read_literal_secret(secret, os.environ) is not None:
             variables[ENV_PREFIX + "SECRET"] = _locate_secret(secret or os.environ[ENV_PREFIX + "SECRET"])
-        importlib.import_module(EARLIER_LOADS).begin_notes(str(folder.path / "loads"))
+        notes = str(folder.path / "loads")
+        earlier_loads = importlib.import_module(EARLIER_LOADS)
+        variables[earlier_loads.LOADS] = notes
         report(is_stopped=False)  # an earlier training may have been interrupted
         request = {"script": asdict(self._script), "hosts": self._describe_hosts(), "min_nodes": min_nodes}
         started_at = time.monotonic()
-        _start_launcher(self._script.folder, variables, request)
+        _start_launcher(self._script.folder, variables, request, meanwhile=lambda: earlier_loads.begin_notes(notes))
         os.environ[LAUNCHER_SECONDS] = f"{time.monotonic() - started_at:.2f}"
         os.environ[HOSTS] = "1"
 
@@ -147,7 +149,9 @@ def _locate_secret(secret: str | os.PathLike[str]) -> str:
     return os.path.abspath(path) if os.path.isfile(path) else os.fspath(secret)
 
 
-def _start_launcher(project: str, variables: Mapping[str, str], request: Mapping[str, object]) -> None:
+def _start_launcher(
+    project: str, variables: Mapping[str, str], request: Mapping[str, object], meanwhile: Callable[[], None]
+) -> None:
     """Start the launcher as a background process, send it the request, and wait for its reply.
 
     It replies once it has listed the project's files, which the training is about to change.
@@ -156,6 +160,7 @@ def _start_launcher(project: str, variables: Mapping[str, str], request: Mapping
         project: The project's folder, in which the launcher runs.
         variables: Further environment variables for the launcher.
         request: The script's command, the hosts and ``min_nodes``, as JSON values.
+        meanwhile: Work to do while the launcher starts.
 
     Raises:
         ConfigurationError: If the launcher reports an error, or fails.
@@ -177,6 +182,7 @@ def _start_launcher(project: str, variables: Mapping[str, str], request: Mapping
     with launcher.stdin, launcher.stdout:
         launcher.stdin.write(json.dumps(request).encode() + b"\n")
         launcher.stdin.flush()
+        meanwhile()
         reply = json.loads(launcher.stdout.readline() or "null")
     if reply == HANDED_OVER:
         raise SystemExit(0)

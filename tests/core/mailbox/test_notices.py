@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 
 from gradientmail_core import DiLoCo, Session
-from gradientmail_core.diloco.rounds.round_polling import PollSchedule
+from gradientmail_core.diloco.syncer.follower import Follower
 from gradientmail_core.engine.notices import Notices
 from gradientmail_core.engine.run_view import Waker
 from gradientmail_core.errors import ConfigurationError, MailboxUnavailable
+from gradientmail_core.events import SessionSummary
 from gradientmail_core.mailbox import (
     DirectoryMailbox,
     MemoryMailbox,
@@ -94,24 +95,25 @@ async def test_each_key_gives_one_notice_and_a_fault_none(clock):
 
 
 def train_together(mailbox, secret=None):
-    """Two nodes wait for each merge. Return how many merges each has got."""
+    """Two nodes wait for each merge. Return how many merges with both each has got."""
 
     def train(node):
-        model = ToyModel()
-        options = {"node": node, "min_nodes": 2, "secret": secret, "sigterm": False}
+        model, events = ToyModel(), []
+        options = {"node": node, "min_nodes": 2, "secret": secret, "sigterm": False, "callbacks": [events.append]}
         with Session(model, mailbox=mailbox, algorithm=DiLoCo(sync_every=2, overlap_steps=0), **options) as session:
             for step in range(6):
                 model.train(np.random.default_rng([step, ord(node)]))
                 session.step()
-            return session.metrics()["merged_rounds"]
+        return next(event.shared_merges for event in events if isinstance(event, SessionSummary))
 
     with ThreadPoolExecutor(2) as pool:
         return list(pool.map(train, "ab"))
 
 
 @pytest.mark.parametrize("secret", [None, "correct horse battery staple"])
-def test_nodes_merge_by_notices_alone(secret, tmp_path, monkeypatch):
-    monkeypatch.setattr(PollSchedule, "next_request_at", lambda *_: float("inf"))
+def test_notice_brings_a_commit_without_a_poll(secret, tmp_path, monkeypatch):
+    monkeypatch.setattr(Follower, "_next_poll_at", lambda _: float("inf"))
+    monkeypatch.delattr(Follower, "_take_over")  # which would end the wait, too
     assert min(train_together(tmp_path, secret)) >= 2
 
 

@@ -177,7 +177,8 @@ def make_host(
     """
     emit = _serialize_calls(combine_callbacks(callbacks))
     entropy = random.Random(secrets.randbits(64))
-    store = follow_conversion(protect_mailbox(mailbox, secret, clock, emit, encrypt=encrypt, outer=outer))
+    protected = protect_mailbox(mailbox, secret, clock, emit, encrypt=encrypt, outer=outer)
+    store = follow_conversion(protected)
     prices = find_prices(mailbox.url)
     policy = RetryPolicy(connect_timeout=CONNECT_SECONDS, postpones_deletes=True)
     access = find_access((outer or mailbox).url)
@@ -188,7 +189,7 @@ def make_host(
         mailbox=RetryingMailbox(store, clock, entropy, emit, policy, access, before_write=guard.check),
         guard=guard,
         outer=outer,
-        notifier=mailbox if isinstance(mailbox, SupportsNotices) else None,
+        notifier=protected if isinstance(protected, SupportsNotices) else None,
         signer=store if isinstance(store, ProtectedMailbox) else None,
         clock=clock,
         random=entropy,
