@@ -259,14 +259,10 @@ class SessionSummary:
         merges = ceil_div(self.merges, self.fragments)
         shared = ceil_div(self.shared_merges, self.fragments)
         lone = ceil_div(self.shared_merges + self.lone_merges, self.fragments) - shared
-        alone = ""
-        if shared and lone:
-            alone = f" and {lone:,} while no other machine trained"
-            if merges > shared + lone:
-                alone += f" (in {merges - shared - lone:,} more, only one had steps ready)"
+        alone = f" For {lone:,}, no other machine was training." if shared and lone else ""
         text = (
-            f"{count_of(merges, 'merge')}, {shared:,} of them with other machines{alone}; "
-            f"waited {format_duration(self.waited_seconds)} for the run; "
+            f"{count_of(merges, 'merge')}, {shared:,} of them with other machines.{alone} "
+            f"Training paused for {format_duration(self.waited_seconds)} in all. "
             f"{format_bytes(self.bytes_up)} sent, {format_bytes(self.bytes_down)} received"
         )
         if self.store:

@@ -156,7 +156,7 @@ def test_lone_run_ends_with_a_warning(without_logging: None, capsys: pytest.Capt
     first, *_, last = capsys.readouterr().err.splitlines()
     assert first == f"GradientMail: Joined the run at memory://lone as machine a. {ALONE}"
     assert last.startswith("GradientMail warning: Trained 6 steps with ")
-    assert ", 0 of them with other machines; waited 0 s" in last
+    assert ", 0 of them with other machines. Training paused for 0 s" in last
     assert last.endswith(
         "This machine trained alone: no other joined while it trained. Start the same script on another machine at "
         "the same time, with the mailbox memory://lone."
@@ -196,7 +196,8 @@ def test_whole_output_of_a_launched_job(lines, monkeypatch):
         "GradientMail: Machine b joined.",
         "GradientMail: First merge: 2 machines took part.",
         "GradientMail: This machine trained 104 of the 200 steps of the job (52%). All 200 took 61 s. Twice as fast.",
-        "GradientMail: 8 merges, 7 of them with other machines; waited 0 s for the run; 2 kB sent, 30 kB received.",
+        "GradientMail: 8 merges, 7 of them with other machines. Training paused for 0 s in all. 2 kB sent, 30 kB "
+        "received.",
     ]
 
 
@@ -251,7 +252,7 @@ def test_node_that_only_gets_the_model_counts_no_merges(lines):
     assert lines(FINISHED, replace(IDLE, other_nodes=("b",)))[1:] == []
 
 
-@pytest.mark.parametrize(("lone", "rest"), [(26, ""), (3, " (in 23 more, only one had steps ready)")])
-def test_counts_of_merges_add_up(lone, rest):
+@pytest.mark.parametrize(("lone", "rest"), [(26, "For 26, no other machine was training. Training"), (0, "Training")])
+def test_merges_without_company_are_explained(lone, rest):
     summary = replace(IDLE, steps=9, merges=70, shared_merges=44, lone_merges=lone)
-    assert f"70 merges, 44 of them with other machines and {lone} while no other machine trained{rest};" in str(summary)
+    assert f"70 merges, 44 of them with other machines. {rest} paused" in str(summary)

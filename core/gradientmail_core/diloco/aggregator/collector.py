@@ -35,6 +35,7 @@ from gradientmail_core.diloco.rounds.round_polling import PollSchedule, snapshot
 from gradientmail_core.diloco.rounds.snapshots import max_snapshot_bytes
 from gradientmail_core.diloco.rounds.straggler_grace import MIN_GRACE_SECONDS, compute_merge_time
 from gradientmail_core.diloco.rounds.takeover_timeout import overdue_after
+from gradientmail_core.engine.notices import Notices
 from gradientmail_core.events import REFUSAL_EXPLANATIONS
 from gradientmail_core.mailbox.base import Body, list_all
 from gradientmail_core.mailbox.prices import S3
@@ -68,6 +69,7 @@ class SnapshotCollector:
         self._round = state.round
         self._poll_schedule = poll_schedule
         self._requests = SnapshotRequests()
+        self._notices = Notices(self._host.notifier, state.waker)
         self._spool = Spool(self._run.settings.merge_memory)
         # Only the first versions are compared with it, before the usual norm of a delta is known.
         is_warmup = state.latest.version < WARMUP_VERSIONS
@@ -116,16 +118,18 @@ class SnapshotCollector:
 
                 # Ask for missing snapshots, or sleep until something is due.
                 fetch_at = self._next_fetch_at(merge_at)
-                if now >= fetch_at:
+                if self._notices.take() or now >= fetch_at:
                     self._fetch_missing()
                     self._poll_schedule = replace(self._poll_schedule, asked_at=now)
                     continue
+                self._expect_missing()
                 prompt_at = self._prompt_own_snapshot(now)
                 wake_at = min(fetch_at, check_at, prompt_at, merge_at, now + heartbeat_interval)
                 if self._round.collected.accepted and self._early_quorum_at() > now:
                     wake_at = min(wake_at, self._early_quorum_at())
                 await self._state.waker.wait(clock, wake_at - now)
         finally:
+            self._notices.close()
             self._requests.cancel_all()
 
     async def collect_late_snapshots(self) -> None:
@@ -290,6 +294,12 @@ class SnapshotCollector:
         round = self._round
         if self._requests.is_idle(node) and node not in round.collected.reported and round.own_snapshot is not None:
             self._requests.start(node, self._fetch_snapshot(node))
+
+    def _expect_missing(self) -> None:
+        """If this node waits for the round, ask for a notice of each snapshot that it lacks."""
+        if self._state.waiting_since is not None:
+            missing = {*self._run_view.nodes.live_learners()} - self._round.collected.reported - {self._host.node}
+            self._notices.expect(SnapshotKey(self._round.number, node).path for node in sorted(missing))
 
     def _fetch_missing(self) -> None:
         """Start downloads for the snapshots that the round still lacks: of live learners, and any that were listed.

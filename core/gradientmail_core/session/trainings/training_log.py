@@ -17,6 +17,7 @@ from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, Retr
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.decision_log import read_decisions
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.protocol.parallel_transfers import run_together
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import Beginning, TrainingRecord, training_key
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
@@ -121,13 +122,14 @@ class TrainingLog:
 
 async def _read_progress(host: Host) -> Progress:
     """Read from a run's mailbox how far its job is, and whether nodes still work on it."""
-    found = await find_run(host)
-    nodes = await find_earlier_nodes(host)
+    found, nodes = await run_together(find_run(host), find_earlier_nodes(host))
     if found is None or (model := await find_newest_model(host, found)) is None:
         # The first heartbeat follows the manifest.
         return Progress(nodes.is_training or not nodes.names, is_empty=True, pulse=nodes.pulse)
-    assignment = await model.read_assignment()
-    is_stopped = (await read_decisions(host.mailbox, found.manifest.run)).stop is not None
+    assignment, decisions = await run_together(
+        model.read_assignment(), read_decisions(host.mailbox, found.manifest.run)
+    )
+    is_stopped = decisions.stop is not None
     is_over = is_stopped or model.step >= assignment.job.steps
     reached = assignment.job.steps - len(assignment.free)
     is_empty = not (model.step or is_over)

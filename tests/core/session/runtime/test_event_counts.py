@@ -44,5 +44,5 @@ def test_summary_says_how_much_training_of_others_a_dollar_bought() -> None:
 
 def test_summary_counts_a_merge_of_all_fragments_once():
     whole, parts = (SessionSummary("a", "", 5, 16, 16, 0, 0.0, 0, 0, (), (), fragments=count) for count in (1, 8))
-    assert "16 of them with other machines; " in str(whole)
-    assert "with 2 merges, 2 of them with other machines; " in str(parts)
+    assert "16 of them with other machines. " in str(whole)
+    assert "with 2 merges, 2 of them with other machines. " in str(parts)
