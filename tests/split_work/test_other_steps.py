@@ -13,6 +13,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from gradientmail_core import ConfigurationError, Session
 from gradientmail_core.session.loop.other_steps import Pass
+from gradientmail_core.session.loop.split_data import SplitData
 from tests.split_work.test_loop_lines import Machine
 
 
@@ -63,6 +64,25 @@ def test_two_machines_each_see_whole_epochs_and_train_a_part(tmp_path, batches, 
         assert machine.sums == pytest.approx([1, 1, 1], abs=0.21)  # a long step may come after the short one
         assert len(set(machine.seen)) == 1
     assert machines[0].weight == machines[1].weight
+
+
+def test_start_after_the_end_stays_within_the_schedule(tmp_path, monkeypatch):
+    def loop(machine):
+        scheduler = OneCycleLR(machine.optimizer, 1.0, 12, cycle_momentum=False)
+        best = 9
+        loader = machine.session.split("abcd", epochs=3, best="best")
+        for epoch in loader.epochs():
+            for _ in loader:
+                if loader.is_mine:
+                    machine.step(loader)
+                scheduler.step()
+            best = -epoch
+            machine.seen.append(best)
+
+    Machine(tmp_path).run(loop)
+    monkeypatch.setattr(SplitData, "_check_steps_left", lambda _: None)  # as under the command
+
+    assert Machine(tmp_path).run(loop).seen == [-2]
 
 
 def test_late_machine_that_begins_with_a_short_step_loses_no_gradient(tmp_path):

@@ -44,8 +44,8 @@ class LoopSchedules(ScriptSchedules):
 
     @property
     def moves_in_steps(self) -> bool:
-        """Whether the loop may step a scheduler with its optimizer."""
-        return any(self._moves_per_step) or bool(self._before_assuming)
+        """Whether the loop may step a scheduler with its optimizer. Until it has trained a step, that is a guess."""
+        return any(self._moves_per_step) if self._steps else bool(self._stepped_schedulers)
 
     def list_stepped(self) -> list[str]:
         """Return the names of the schedulers that have moved in most steps of this machine."""

@@ -171,7 +171,7 @@ class LoopState:
 
         Warns of each best score whose model the run hasn't kept.
         """
-        scored_steps = self._on_leader(lambda job: list(job.evaluations.decisions.claims))
+        scored_steps = self._on_leader(_list_scored_steps) if self._best else []
         for name, best in self._best.items():
             if best.step not in scored_steps:
                 logger.warning(
@@ -379,6 +379,12 @@ def _choose_newest(*states: Kept | None) -> Kept | None:
 
 
 # -- on rank 0 ---------------------------------------------------------------------------------------------
+
+
+def _list_scored_steps(job: SessionJob) -> list[int]:
+    """Return the steps whose models were validated. Another machine may have done so since this one has joined."""
+    job.wait_for(job.evaluations.refresh())
+    return list(job.evaluations.decisions.claims)
 
 
 def _hold_validated_model(job: SessionJob, step: int, *, keeps_best: bool, is_new: bool) -> bool:

@@ -75,8 +75,7 @@ class LoopProbes:
 
         That is another machine's step, or one after the job's end, which is taken back.
         """
-        loop = self._loop
-        return getattr(loop, "_loop", None) is not None and bool(loop._is_idling or loop._loop.others.is_showing)
+        return getattr(self._loop, "_is_idling", False)
 
     @property
     def is_catching_up(self) -> bool:
@@ -178,7 +177,7 @@ class LoopProbes:
             if loop is not self._loop or loop._is_rereading:
                 yield from original_fn(loop)
                 return
-            validates = self._split_options.get("best") or self._split_options.get("keep")
+            validates = any(map(self._split_options.get, ("best", "keep", "state")))
             every = self._split_options.get("every")
             for batch in original_fn(loop):
                 yield self._remember_batch(batch)
