@@ -1,4 +1,12 @@
-"""Keeps TRL's generating trainers, such as GRPO, in step with the job. They go by counters of their own."""
+"""Keeps TRL's generating trainers, such as GRPO, in step with the job. They go by counters of their own.
+
+Special cases (Hugging Face):
+
+* With GRPO's ``num_iterations`` or ``steps_per_generation``, one machine trains all steps that use the same
+  completions, and merges after them. All machines then need the same number of GPUs.
+* vLLM gets the weights before the first generation of each step and each evaluation.
+* The mean reward in ``gradientmail status`` is up to a minute old, and can lack the job's last step.
+"""
 
 import logging
 import math

@@ -1,6 +1,13 @@
 """Notices if a module with manual optimization accumulates the gradients of several batches.
 
 A job treats each of the module's batches as a step. Only ``training_step`` knows which batches belong together.
+
+Special cases (Lightning):
+
+* If ``training_step`` skips or repeats an optimizer's step, prefer ``max_epochs``. With ``max_steps``, the job has
+  ``max_steps`` / optimizers batches, and is refused if half of the first eight make no step.
+* Accumulating gradients by hand works only with ``max_epochs``, and on one machine at a time. It isn't noticed there if
+  the module adds up losses instead of gradients, or uses DeepSpeed.
 """
 
 from collections.abc import Callable

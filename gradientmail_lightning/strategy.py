@@ -8,6 +8,14 @@ The mixin joins and leaves the run through the core's :class:`Training`, and han
 * :class:`SharedJob`: with ``split_work``, the nodes share the trainer's steps.
 * :class:`SeparateSteps`: without it, every node makes all steps on its own batches.
 * :class:`StepCounter` and :class:`LastCheckpoints` serve both modes.
+
+Special cases (Lightning):
+
+* Only ``fit`` joins the run; ``fast_dev_run`` and the tuners don't. The merged weights replace yours after the last
+  step, so change weights in ``on_train_end`` or later.
+* A duration as ``val_check_interval`` follows each machine's own clock. For ``gradientmail compare``, give a number of
+  batches.
+* On a shared disk, separate the machines' logs with ``CSVLogger("logs", name=strategy.node)``.
 """
 
 import os

@@ -1,4 +1,15 @@
-"""Combines a trainer's train loaders into the data of one job, and finds the length of an epoch."""
+"""Combines a trainer's train loaders into the data of one job, and finds the length of an epoch.
+
+Special cases (Lightning):
+
+* A ``CombinedLoader`` may have the mode ``max_size_cycle``, ``min_size`` or ``max_size``. If one of its loaders is a
+  stream, each machine reads all of them in full. Loaders that share a ``torch.Generator`` may shuffle in another order
+  than usual.
+* Each restart of a short loader costs a few requests to the store, so repeat a dataset that has very few batches.
+* Counting a loader without a length may take up to ten minutes, and stops at ``max_steps``. With only ``max_steps``,
+  nothing is counted, and the job is one epoch. ``configure_optimizers`` sees no length.
+* A machine may read a stream's next pass before a hook has called ``set_epoch``. Shuffle in ``__iter__`` instead.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, cast

@@ -2,6 +2,12 @@
 
 mlx-lm's order depends on its batch size. So every machine reads the batches of the first one, and cuts the rows of each
 step into batches of its own size.
+
+Special cases (mlx-lm):
+
+* If a machine lacks memory, halve ``--batch-size``, and double ``--grad-accumulation-steps`` and ``--iters``. Your own
+  ``iterate_batches`` must then return arrays with one row for each sample, and its batch size must divide the first
+  machine's.
 """
 
 import itertools

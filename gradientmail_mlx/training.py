@@ -4,6 +4,15 @@ The run is joined before the first batch, so that training starts with the run's
 writes the adapter file. After Ctrl-C, and after a SIGTERM without a handler of the program's own, the node publishes
 its last steps. After an exception it leaves at once. If only the last merge fails, mlx-lm still writes its file, and
 the error is raised afterwards: hours of training aren't lost.
+
+Special cases (mlx-lm):
+
+* Nodes that share a disk need different values of ``--adapter-path``. Only the last adapter file is sure to hold the
+  merged parameters.
+* The processes of ``mlx.launch`` are one node, which was tested with the ring backend on one machine. After Ctrl-C,
+  their last step may be trained twice.
+* On a Linux CPU, MLX is much faster with OpenBLAS in ``LD_PRELOAD``.
+* In your own MLX loop, the optimizer is reset after NaN only if you call ``session.model.track_optimizer(optimizer)``.
 """
 
 import os

@@ -134,7 +134,8 @@ def check(python: Path, environment: Environment, s3: servers.S3Server, azure: s
     for training in environment.trainings:
         for backend in BACKENDS:
             prefix = f"{name}-{Path(training).stem}-{backend}"
-            has_ended = run(python, [str(ROOT / training), s3.url(prefix, backend)], variables, count=2)
+            shared = {"GRADIENTMAIL_MAILBOX": s3.url(prefix, backend), "GRADIENTMAIL_SPLIT_WORK": "1"}
+            has_ended = run(python, [str(ROOT / training)], variables | shared, count=2)
             report(f"two nodes of {training} with {backend}", has_ended and asyncio.run(have_merged(s3, prefix)))
     return all(results)
 

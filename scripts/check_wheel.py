@@ -26,7 +26,8 @@ def main(wheel: str) -> None:
         subprocess.run([python, "-m", "pip", "install", "-q", f"{Path(wheel).resolve()}[lightning]"], check=True)
         subprocess.run([f"{folder}/bin/gradientmail", "--help"], cwd=folder, check=True)
         subprocess.run([f"{folder}/bin/gradientmail", "selftest", "--device=cpu"], cwd=folder, check=True)
-        nodes = [subprocess.Popen([python, str(EXAMPLE), mailbox], cwd=folder) for _ in range(2)]
+        command = [f"{folder}/bin/gradientmail", "run", mailbox, "--", python, str(EXAMPLE)]
+        nodes = [subprocess.Popen(command, cwd=folder) for _ in range(2)]
         for node in nodes:
             if node.wait(timeout=600):
                 sys.exit(f"The example failed with exit code {node.returncode}.")

@@ -3,7 +3,7 @@
 A session passes every event to each of its callbacks, in order. ``str(event)`` is the line that people read in their
 logs. To print events, store them or turn them into metrics, see :mod:`gradientmail_core.sinks`.
 
-The first paragraph of each event's docstring is also its row in ``docs/events.md``, and a test compares the two.
+The first paragraph of each event's docstring becomes its row in the site's page on events.
 """
 
 import logging

@@ -1,4 +1,13 @@
-"""Takes a script's loop through all batches of a job, and lets it train only those of this machine."""
+"""Takes a script's loop through all batches of a job, and lets it train only those of this machine.
+
+Special cases (Accelerate):
+
+* A loop may lack the ``accumulate`` block or the counter, have ``tqdm`` bars, or step its scheduler once an epoch. The
+  lines after its last ``step()`` then see this machine's latest loss, so a mean over an epoch is an estimate. Such a
+  loop can't resume from its own checkpoint, or index a cache by the batch's number.
+* The batches may be read in a function with ``train`` in its name. The loop over epochs must then be in the file that
+  calls ``prepare``, and the train loader must be prepared first.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing

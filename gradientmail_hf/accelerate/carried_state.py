@@ -1,4 +1,10 @@
-"""Notices a loss that depends on an earlier batch's results, as with a memory bank. Each machine has its own."""
+"""Notices a loss that depends on an earlier batch's results, as with a memory bank. Each machine has its own.
+
+Special cases (Accelerate):
+
+* The warning about state from earlier batches misses compiled loops, Python numbers, copies made outside the
+  ``accumulate`` block, and state that begins after the first steps. ``gradientmail compare`` checks every step.
+"""
 
 import inspect
 import os

@@ -1,4 +1,17 @@
-"""Takes a script's loop through all steps of a job, and lets it train only in those of this machine."""
+"""Takes a script's loop through all steps of a job, and lets it train only in those of this machine.
+
+Special cases (Accelerate):
+
+* ``epoch`` is the job's, and batches near its border may belong to the next or the previous one. A sum inside the
+  ``accumulate`` block has only this machine's batches.
+* An evaluation over a prepared loader uses the merged model. Sample images and other checkpoints use the machine's own
+  weights, and a late machine's checkpoints have a shorter moving average.
+* DeepSpeed, FSDP, several optimizers, streams and ``ReduceLROnPlateau`` are refused. All machines need the same number
+  of processes, batch size and accumulation.
+* With kohya's ``train_network.py``, give every machine the same ``--seed``, and don't use ``--resume``. Its dataset
+  reshuffles within an epoch, so some images are repeated, and ``gradientmail compare`` can't judge the samples. The VAE
+  isn't compared, and a late machine's ``avr_loss`` is too low at first.
+"""
 
 import copy
 import inspect

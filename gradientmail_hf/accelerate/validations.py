@@ -2,6 +2,13 @@
 
 The core's :class:`LoopState` does that for plain loops. An Accelerate loop has no lines that say when it validates, so
 this module tells it.
+
+Special cases (Accelerate):
+
+* A late machine gets the best model only if the validation comes after an epoch, or reads a prepared loader without
+  swapping in other weights. It doesn't get that step's moving average, or a best model from before layers were
+  unfrozen.
+* A best score inside another function or object isn't kept.
 """
 
 from dataclasses import replace

@@ -1,6 +1,6 @@
-"""A node with the Hugging Face Trainer that needs nothing but the extra ``hf``. Its argument is the mailbox."""
+"""A node with the Hugging Face Trainer that needs nothing but the extra ``hf``. A variable names its mailbox."""
 
-import sys
+import os
 from pathlib import Path
 
 import torch
@@ -15,8 +15,8 @@ config = LlamaConfig.from_dict({"vocab_size": 256, "tie_word_embeddings": True, 
 rows = [{"input_ids": row, "labels": row} for row in torch.arange(32 * 2000).view(-1, 32) % 251]
 folder = Path(f"node-{torch.seed()}")
 arguments = TrainingArguments(str(folder), max_steps=60, save_steps=30, learning_rate=3e-3, report_to=[])
-callback = GradientMailCallback(mailbox=sys.argv[1], min_nodes=2)
+callback = GradientMailCallback(split_work=False, min_nodes=2)
 Trainer(LlamaForCausalLM(config), arguments, train_dataset=rows, callbacks=[callback]).train()
 
-export(download_model(sys.argv[1]), folder / "exported", next(folder.glob("checkpoint-*")))
+export(download_model(os.environ["GRADIENTMAIL_MAILBOX"]), folder / "exported", next(folder.glob("checkpoint-*")))
 assert (folder / "exported" / "model.safetensors").exists()

@@ -1,4 +1,18 @@
-"""Chooses the packages for a host, has the host install them, and names what differs from this computer."""
+"""Chooses the packages for a host, has the host install them, and names what differs from this computer.
+
+Special cases (Hosts):
+
+* Hosts install with uv, from the sources of their own pip. If a host lacks Python 3.11, uv downloads it from GitHub.
+  Your environment may come from conda or ``uv run``, but a shell script must not activate one itself.
+* A host is left out if no build of PyTorch works on its cards. Any other package that can't be installed is copied if
+  it is pure Python, and otherwise stops the host only if your script imports it. ``--skip-package`` leaves one out.
+* Data of over 10 MB beside an editable package's code needs ``--include``.
+* The environment of ``--python`` stays unchanged: what GradientMail needs is installed in the host folder. A relative
+  path begins in the host's home.
+* ``--host-folder`` also holds the caches of Hugging Face, PyTorch and Triton, unless a variable places them.
+* ``accelerate launch`` gets your configuration and ``ACCELERATE_*`` variables, with the host's number of GPUs. A
+  configuration inside the project arrives unchanged.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,16 @@
-"""The launcher's main loop: starts the nodes of this computer and of its hosts, and supervises the job."""
+"""The launcher's main loop: starts the nodes of this computer and of its hosts, and supervises the job.
+
+Special cases (Hosts):
+
+* If the script fails on your computer, hosts that already train finish the job. Run the command again to save the
+  model.
+* A host's script that is killed starts again, up to three times. After SIGTERM, it stays away until the host reboots.
+* A Mac stays awake during the job unless you close its lid, and connects again when it wakes.
+* ``--when-done`` doesn't run on a host that has lost the computer with the mailbox. On the host of an ``ssh://``
+  mailbox, it runs only after the script has finished on your computer. Without ``--on``, it runs on the machine itself.
+* With ``--leave-if-spare``, a machine leaves for good once it has tried three steps, and has then been unneeded for two
+  minutes.
+"""
 
 import gc
 import os

@@ -3,6 +3,13 @@
 A *holder* is a process's entry in an assignment, with the steps that it has claimed. The steps of a process that is
 *gone* become free. A process is *stalled* if it is *silent* (its heartbeats have stopped) or *late* (its step takes far
 too long). Its steps are then *overdue*: it keeps them until another node has nothing else to train.
+
+Special cases (Failures):
+
+* A step that is trained again counts once in the model, but appears in the closing lines of both machines. At the very
+  end of a job, it gets the schedule's last learning rate.
+* A machine that hangs doesn't exit by itself, and one that only uploads slowly is waited for. If your connections often
+  drop, ``lease_timeout=600`` makes the others wait five times as long.
 """
 
 from collections.abc import Awaitable, Callable

@@ -5,6 +5,11 @@ report that one, unless they have timed the whole job and it hasn't. It is creat
 has had::
 
     job/verdicts/{steps:010d}
+
+Special cases (Failures):
+
+* The speed-up in a job's closing lines is estimated from the machines' steps. It is too high if nodes or other programs
+  on one computer slow each other down.
 """
 
 import math

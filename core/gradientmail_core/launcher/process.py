@@ -1,4 +1,12 @@
-"""Turns this process into the user's command, with an environment in which its Python processes load our hooks."""
+"""Turns this process into the user's command, with an environment in which its Python processes load our hooks.
+
+Special cases (Hosts):
+
+* Tools such as ``trl sft`` train in a child process, and don't forward SIGTERM. Without ``--on``, signal the whole
+  process group, as Slurm and Ctrl-C do.
+* ``gradientmail run`` sets ``PYTHONHASHSEED=0`` unless you have set it. If the script already has our plugin, the
+  script's arguments take precedence over the flags.
+"""
 
 import os
 import re

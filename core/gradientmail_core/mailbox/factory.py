@@ -1,4 +1,18 @@
-"""Makes the mailbox object for a URL; :mod:`gradientmail_core.mailbox.urls` says what URLs mean."""
+"""Makes the mailbox object for a URL; :mod:`gradientmail_core.mailbox.urls` says what URLs mean.
+
+Special cases (Stores):
+
+* The URLs ``minio://host:9000/bucket/prefix`` and ``ceph://`` work too; add ``?tls=false`` for plain HTTP. The extras
+  ``s3``, ``gcs`` and ``azure`` install other clients, which ``backend=s3fs`` or ``backend=fsspec`` in the URL selects.
+* ``s3://`` also reads ``AWS_REGION``, ``AWS_ENDPOINT_URL``, and the endpoint in your AWS profile.
+  ``AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true`` ignores that endpoint.
+* To renew keys from your own code, pass ``S3Mailbox(bucket, prefix, credential_provider=f)`` as the mailbox. A mailbox
+  object stays open after a training; ``asyncio.run(mailbox.close())`` releases it.
+* On NFS with the mount option ``nocto``, add ``lookupcache=positive``. On Windows, a directory needs a file system with
+  hard links, such as NTFS.
+* Backblaze B2 has no conditional writes. ``gradientmail gc`` can't abort unfinished uploads on Google and Azure.
+* Updates above the store's limit for an object aren't split, so use more ``fragments``.
+"""
 
 import os
 import re

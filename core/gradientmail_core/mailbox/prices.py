@@ -1,4 +1,16 @@
-"""The stores' prices for requests and downloads: list prices of 2025, without free allowances and storage."""
+"""The stores' prices for requests and downloads: list prices of 2025, without free allowances and storage.
+
+Special cases (Costs):
+
+* A store at an unknown public address counts with Amazon's prices for requests, and $0.01 for each downloaded GB.
+  Downloads also count within the bucket's own region. In both cases, raise ``max_cost`` if you pay less.
+* Without ``GRADIENTMAIL_TRAFFIC_PRICE``, a machine at Amazon, Google or Azure counts $0.09 to $0.12 for each GB that it
+  sends to another provider, except in Colab and Kaggle. The machine that computes a merge sets the next interval by its
+  own prices.
+* The budget leaves out joining, remote checkpoints and storage.
+* A free Hugging Face account has 1,000 API requests in five minutes. The run warns you if it needs more, but doesn't
+  slow down, because the Hub doesn't say whether a bucket's requests count.
+"""
 
 import os
 from collections.abc import Mapping

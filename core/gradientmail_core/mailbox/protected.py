@@ -9,6 +9,12 @@ which they are restored. Payloads are not signed here unless they are encrypted:
 
 In this file, ``key`` is an object's key as callers know it, and ``name`` is that key with its tags, as it is stored.
 ``keys`` are cryptographic keys. A *member* is a partner who takes part with an invitation instead of the secret.
+
+Special cases (Security):
+
+* Invitations need ``DiLoCo``, reliable conditional writes and no ``syncer=NAME``. They end when layers are unfrozen.
+* With a secret, altered objects are restored from copies, which a run with ``syncer=NAME`` lacks. If the initial model
+  is altered, ``export`` fails until the run has stored a full copy.
 """
 
 import asyncio

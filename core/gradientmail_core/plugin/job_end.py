@@ -1,4 +1,12 @@
-"""Lets all machines end with one machine's weights, if the script's last hooks replace the merged ones."""
+"""Lets all machines end with one machine's weights, if the script's last hooks replace the merged ones.
+
+Special cases (Hooks):
+
+* Sharing a final or a best moving average costs one upload of the trained parameters in fp32. With
+  ``load_best_model_at_end`` and no hook that copies the average, each machine keeps the best one that it has.
+* On a late machine, an average inside an unsharded PyTorch model starts from its checkpoint, or else from the job's
+  weights, and earlier best checkpoints are missing. Create any other average after the machine has joined.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

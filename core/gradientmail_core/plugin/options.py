@@ -66,7 +66,7 @@ class TrainerOptions:
       (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else $25 a day unless ``sync_every`` is set).
     * ``node``: name of this node (default: ``GRADIENTMAIL_NODE``, else the host name and a random suffix; a training
       that resumes on the same machine keeps its name).
-    * ``min_nodes``: wait for this many nodes before training starts.
+    * ``min_nodes``: wait for this many nodes before training starts, unless the run has merged something already.
     * ``syncer``: name of the only node that merges, the same on every node; for stores without conditional writes
       (default: ``GRADIENTMAIL_SYNCER``, else none).
     * ``role``: ``"both"``; ``"learner"`` for a node that never merges for others; ``"either"`` for one that pauses
@@ -74,10 +74,12 @@ class TrainerOptions:
     * ``secret``: text, or a file with text, that all nodes of the run share; objects that were written without it are
       ignored (default: ``GRADIENTMAIL_SECRET``, else none).
     * ``encrypt``: also encrypt everything in the mailbox. Needs a secret.
-    * ``lease_timeout``: seconds without a sign of life after which other nodes consider this one crashed.
-    * ``progress_timeout``: seconds without a training step after which other nodes stop waiting for this one.
+    * ``lease_timeout``: seconds without a sign of life after which other nodes consider this one crashed (default:
+      120). A shared job takes over its steps much sooner.
+    * ``progress_timeout``: seconds without a training step after which other nodes stop waiting for this one
+      (default: 300).
     * ``close_timeout``: when training ends, seconds without progress after which the node stops waiting for its last
-      ones.
+      merges (default: ``lease_timeout`` plus 30).
     * ``remote_checkpoint_every``: steps between two saves of the whole training state to the mailbox. A process that
       starts with the same ``node`` continues from there (default: ``GRADIENTMAIL_REMOTE_CHECKPOINT_EVERY``, else
       never).

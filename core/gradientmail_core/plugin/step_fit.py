@@ -1,4 +1,17 @@
-"""Gives a trainer the step size of the first machine that ran the same command, before it builds its schedule."""
+"""Gives a trainer the step size of the first machine that ran the same command, before it builds its schedule.
+
+Special cases (Data):
+
+* The batch size isn't adapted to other numbers of GPUs in your own loop, or after ``trainer.add_callback(...)`` without
+  ``gradientmail run``. Nor is it for a stream in GRPO and RLOO, or in Lightning on several GPUs without
+  ``split_dataset_by_node``. Lightning's manual optimization can only take smaller batches.
+* A number of GPUs inside your own schedule's lambda isn't noticed.
+* If an epoch's short last step doesn't divide evenly among the GPUs, samples in the smaller batches get more weight, or
+  are computed on several GPUs. Padding samples and Lightning's shuffling on several GPUs apply to all machines in the
+  epochs whose order that machine draws.
+* Lightning's validation between two accumulated batches moves behind the optimizer step on a machine with another
+  accumulation.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,4 +1,17 @@
-"""Lets a script's hooks see each step of a job once, also the steps that other nodes have trained."""
+"""Lets a script's hooks see each step of a job once, also the steps that other nodes have trained.
+
+Special cases (Hooks):
+
+* If a hook fails in another machine's step because it needs a forward pass, a message names it, and training continues.
+* After a crash, the step counter stands still while the lost steps are trained again. Step hooks don't run then, except
+  for an ``on_train_batch_start`` that changes the batch.
+* Tests of the counter with ``==``, ``%`` or ``in`` inside the training step are read from your source, and this
+  machine's next step sees a value that it has missed. A machine that joins after ``step == N`` runs that branch late if
+  it only sets attributes. TRL's ``sync_ref_model`` and LISA catch up, too.
+* If a hook ends an epoch early, a lone machine continues without sharing, and refuses others from then on. With several
+  machines, that is an error, except in the last epoch.
+* Callbacks' states are stored after each evaluation, checkpoint and epoch, and when a machine with one process leaves.
+"""
 
 import dis
 import inspect

@@ -1,4 +1,18 @@
-"""Takes a trainer through a run: joining, stages, its share of a job, and leaving."""
+"""Takes a trainer through a run: joining, stages, its share of a job, and leaving.
+
+Special cases (Separate steps):
+
+* Without ``split_work``, a node's update is weighted by its tokens, or else its samples. Merges are five steps apart,
+  or 1 % of the steps so far, and only two fragments or 128 Mi parameters travel at once. The outer step is up to twice
+  as long for nodes that disagree, and 1.3 times that for whitened matrices. If the store is down, nodes continue. A
+  faulty update is refused only above 1,000 times the usual norm.
+* A late node's ``ReduceLROnPlateau``, manual schedules and streams start from their beginning. A late mlx-lm node
+  starts at step 0 if no other node trains, or if its callback has a session and ``args``.
+* A second training of the same model continues the run, and so does a new ``Trainer`` whose only change is a higher
+  ``max_steps``. In a sweep, give each trial its own ``output_dir``.
+* A checkpoint's weights are kept in the fragments that weren't merged since. Its position in the data needs a fixed
+  ``node`` name and a seeded sampler, and in Lightning a stream or batch sampler with ``state_dict``.
+"""
 
 import math
 import os

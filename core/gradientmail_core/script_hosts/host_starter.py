@@ -1,4 +1,15 @@
-"""Starts the hosts of ``on=`` when the script joins a run."""
+"""Starts the hosts of ``on=`` when the script joins a run.
+
+Special cases (Hosts):
+
+* With ``on=``, the hosts start when the script's first training begins, and serve all its trainings. They are freed
+  when the script ends, also after Ctrl-C, an exception or ``kill -9``.
+* Hosts repeat Lightning's own processes, and on Linux a ``torchrun`` or ``accelerate launch`` around the script. Other
+  launchers need ``gradientmail run --on``, and so do ``--no-local`` and ``--each-gpu`` for your own computer.
+* If a script with ``on=`` runs under ``gradientmail run --on``, the command adds to its hosts and options. Only
+  ``--when-done`` and ``--leave-if-spare`` stay with the hosts that the command names. Without ``--on``, the command
+  starts no host.
+"""
 
 import importlib
 import json

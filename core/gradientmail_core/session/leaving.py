@@ -1,4 +1,22 @@
-"""How a session leaves its run: after its last step, after SIGTERM or Ctrl-C, and after an error."""
+"""How a session leaves its run: after its last step, after SIGTERM or Ctrl-C, and after an error.
+
+Special cases (Failures):
+
+* After Ctrl-C, a machine has five seconds to upload its last steps, and a second Ctrl-C ends it at once. After an
+  exception, or with a sharded model, it uploads nothing.
+* After SIGTERM, a long step is interrupted when 40 % of the grace time has passed, and at once under ``torchrun``.
+  Lightning finishes its batch. On spot machines of Google Kubernetes Engine, set the grace time to ``12s``.
+* If your script handles SIGTERM itself, set a flag there, and call ``session.close(within=20)`` after the step.
+* A host whose shutdown ends its ssh server first counts as crashed, unless it reaches the mailbox by itself.
+* With MLX, DeepSpeed, several processes or an invitation, a replacement starts with a fresh optimizer. Windows sends no
+  SIGTERM, so a machine there can't upload its last steps.
+* A single PyTorch process uploads its steps before a long ``session.pause()``, unless you have changed its weights. So
+  swap in a moving average inside the pause.
+* A large optimizer state is uploaded during training, with at most a fifth of the bandwidth. That happens only on a
+  spot machine or with ``GRADIENTMAIL_GRACE``, and only on a CPU or with CUDA.
+* If all machines crash while they upload the initial model, start one with the same weights. With other weights, such
+  as an unseeded adapter, the run warns you and loses its merges.
+"""
 
 import math
 import sys

@@ -71,7 +71,7 @@ METRICS: Final = (
     Metric("gossip.rejoined", "counter", "{round}", "times this node fell behind and continued from the average"),
     Metric("gossip.distance", "gauge", "1", "root mean square distance of the nodes' parameters from their average"),
 )
-"""All metrics, in the order of docs/events.md."""
+"""All metrics, in the order in which the site lists them."""
 
 METRICS_BY_NAME: Final[Mapping[str, Metric]] = {metric.name: metric for metric in METRICS}
 

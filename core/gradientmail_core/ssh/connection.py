@@ -1,4 +1,10 @@
-"""Runs ``ssh`` to start a portable program on another machine, and opens a link to that program."""
+"""Runs ``ssh`` to start a portable program on another machine, and opens a link to that program.
+
+Special cases (Hosts):
+
+* A login may take a minute, plus your ``ConnectTimeout``. For a password or a second factor, keep a login open with
+  ``ControlMaster auto``, a ``ControlPath`` and ``ServerAliveInterval 10``.
+"""
 
 import io
 import os

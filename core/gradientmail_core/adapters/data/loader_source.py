@@ -2,6 +2,11 @@
 
 The first node that reaches an epoch draws its order from the script's sampler, and publishes it. So this works with
 any sampler, seeded or not, and a node alone reads its data as it would without a run.
+
+Special cases (Data):
+
+* If packing gives a machine up to 10 % more or fewer batches, it uses the first machine's number of steps, but its
+  schedule keeps its own length. If a later epoch has fewer batches, the empty steps are passed over.
 """
 
 import copy

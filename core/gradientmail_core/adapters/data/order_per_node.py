@@ -3,6 +3,13 @@
 Splits, subsets and initializations must be the same on all nodes, and they use the same generators as the batches. So
 joining changes no generator. A ``DataLoader`` that shuffles gets another order. Only if the batches come from the
 global generators themselves, these are seeded again, after the first step.
+
+Special cases (Separate steps):
+
+* Without ``split_work``, a loop needs only ``Session(model, mailbox=URL).attach(optimizer)``, and ``session.close()``
+  before it saves. ``session.expect_last_step(N)`` leaves less noise in its final model.
+* Such a loop gets no order of its own from an unshuffled loader, a ``StatefulDataLoader`` or one early
+  ``torch.randperm``. Shuffle with ``session.data_seed(42)``.
 """
 
 import sys

@@ -3,6 +3,18 @@
 A loss is mostly a mean over samples or tokens. A piece's share is then its count, divided by that of the whole batch.
 Autograd shows the count only for the piece that was just computed. So that number is used to recognize what the loss
 counts, such as the labels that aren't masked, and the same is then counted in the other pieces.
+
+Special cases (Data):
+
+* A host with halved batches cuts each batch into pieces. Hooks for a batch run for each piece, and Lightning's
+  ``batch_idx`` counts pieces. An evaluation's batches are halved separately, which can change its mean loss slightly.
+* A compiled loss, or a mean that counts padding, is weighted by samples, with a warning. If two counts match by chance,
+  an early batch can get slightly wrong weights.
+* GRPO's ``loss_type="bnpo"``, the balancing loss of a mixture of experts, and mixup in ``collate_fn`` are computed
+  within each piece, without a warning. GRPO needs as much memory for generating as before.
+* Batches aren't halved on your own computer, in hand-written and Accelerate loops, in mlx-lm, with Lightning's manual
+  optimization or several loaders, in a dataset that makes its own batches, or in GRPO with a stream or reused
+  completions.
 """
 
 import itertools

@@ -3,6 +3,13 @@
 The first node publishes digests of some samples, the *probes*. A node whose samples differ searches its dataset for
 them. If it has none of them, it was given data of its own, and may train. Otherwise it is refused: some samples would
 be trained twice, and others never.
+
+Special cases (Data):
+
+* Only some samples are compared, so a few changed rows can be missed. A wholly different dataset of the same length, or
+  other preprocessing, gets only a warning. A dataset that counts its reads also counts those for the comparison.
+* Dropout, noise and augmentation differ in each step, even with one seed on all machines. Seed a ``torch.Generator`` of
+  your own with ``session.data_seed(42)``.
 """
 
 import itertools

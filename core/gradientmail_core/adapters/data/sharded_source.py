@@ -3,6 +3,15 @@
 A node alone reads the stream as the script does (``undivided_stream.py``). When another node joins, it stops taking
 rows, and publishes how far it got: the *cut*. From that step on, the nodes read different shards
 (``divided_stream.py``), and ``job/shard_division.py`` says which samples a step has.
+
+Special cases (Data):
+
+* A stream with ``shuffle(seed=)``, ``map``, ``filter`` or TRL's packing is divided. With ``take``, ``repeat``,
+  interleaving and the like it isn't, and a warning says why. There is no warning for a subclass or wrapper of a stream,
+  a counted or limited epoch, or one of several loaders.
+* A divided stream has another order than on one machine, and needs a shuffle buffer for each open shard. After
+  unfreezing, or from a checkpoint in a new mailbox, it may repeat samples.
+* On a machine with several GPUs, rank 0 reads the stream for all of them, so give the loader workers.
 """
 
 import itertools

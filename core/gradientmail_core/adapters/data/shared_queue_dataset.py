@@ -3,6 +3,13 @@
 By default, each node reads the whole dataset in its own random order. With :class:`SharedQueueDataset`, each sample is
 trained on by only one node in each pass over the data. Nodes claim blocks of samples through the mailbox, so faster
 nodes train on more of them. If a node goes down, others claim its unfinished blocks.
+
+Special cases (Separate steps):
+
+* A queue's block should last a few minutes. A crashed node's finished blocks aren't repeated, even if they weren't
+  merged.
+* With a queue or ``epoch="samples"``, an epoch's length is unknown. So ``val_check_interval`` and
+  ``limit_train_batches`` must be integers or 1.0, and schedules need ``max_steps``.
 """
 
 import zlib

@@ -4,6 +4,14 @@ That share changes when nodes come and go, even within an epoch. But trainers ne
 epoch before it starts. So :class:`ElasticBatchSampler` keeps that number constant. If an epoch ends in the middle of
 the data, the next one continues there, so no sample is skipped or repeated. The nodes then read one common order, and
 each takes its own samples from it (:class:`CommonOrder`).
+
+Special cases (Separate steps):
+
+* Set ``global_batch_size`` to your batch size times accumulation times processes, and give all nodes the same data and
+  seed. Samples are repeated or missed while nodes come and go, or if ``max_batch_size`` is too small. mlx-lm needs the
+  same accumulation on all nodes.
+* With streams, batch samplers, several loaders or your own loop, each node reads by itself. Batch samplers and several
+  loaders keep their batch size.
 """
 
 import base64

@@ -2,6 +2,11 @@
 
 It depends on names, shapes and values, but not on the framework. fp16 and bf16 values are converted to fp32, which is
 exact, so a base model in bf16 on one node and in fp32 on another has the same fingerprint if its values are the same.
+
+Special cases (Models):
+
+* Frozen weights may differ by rounding, so one machine can load them in bf16 and another in fp16. Quantized weights
+  must be equal, except that the averages of bitsandbytes' scales may differ by 2 %.
 """
 
 import hashlib

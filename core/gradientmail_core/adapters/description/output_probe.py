@@ -4,6 +4,14 @@ The nodes' own weights differ, and a new adapter adds nothing. So a copy of the 
 depend only on their names and shapes. What remains is what the code and the configuration compute.
 
 Runs store the result, so a change to any number here needs a new format.
+
+Special cases (Models):
+
+* Logits are compared for 64 tokens, so a sliding window isn't seen. The tolerance is three times the effect of rounding
+  to bf16: about 3 % for a Llama, and up to 16 % for a Gemma.
+* Logits aren't compared for models other than causal language models, for quantized ones, subclasses with their own
+  ``forward``, models that need a GPU or a tolerance above 25 %, or in runs from before 0.10.0. A machine that resumes
+  from a checkpoint is only warned.
 """
 
 import hashlib

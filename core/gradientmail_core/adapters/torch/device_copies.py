@@ -8,6 +8,13 @@ copies, because MPS reads wrong bytes or kills the process unless these rules ho
   aligned, too.
 
 Host memory is always requested with ``device="cpu"``, because the program may have set another default device.
+
+Special cases (Devices):
+
+* On one CUDA device, a step without a merge adds no synchronization. Uploading a fragment adds one, and a wait for each
+  16 MiB. Merging BatchNorm's statistics adds two.
+* Every step synchronizes with fp16 and a fused optimizer, with fp16 in a loop whose schedulers don't move, and with a
+  learning rate that is a tensor on the device. Frozen copies of trained weights do so now and then.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,4 +1,11 @@
-"""Notices that a step has lowered the loss scale, because its fp16 gradients have overflowed."""
+"""Notices that a step has lowered the loss scale, because its fp16 gradients have overflowed.
+
+Special cases (Devices):
+
+* With fp16, skipped steps aren't trained again after a machine's first update or its 32nd overflow, or if they share
+  GRPO's completions with other steps. ``gradientmail compare`` allows for the steps that a ``GradScaler`` skips, but
+  not DeepSpeed's.
+"""
 
 from functools import cached_property
 from typing import Final

@@ -4,6 +4,12 @@ Such a hook may save an adapter to subtract it later, or copy a reference model.
 weights instead, because it would have forgotten the initial ones by now. A copy that changes in the training is an
 average, and one that stays is an anchor. The run keeps which ones have changed, because a late machine may score or
 save an average before it has updated it.
+
+Special cases (Hooks):
+
+* ``on_train_begin`` and ``on_train_start`` see your script's initial weights, also on a late machine, which keeps two
+  copies of the trained parameters in host memory meanwhile. If a callback's average can't be read, as with ZeRO-3, its
+  hook sees the job's weights.
 """
 
 import inspect

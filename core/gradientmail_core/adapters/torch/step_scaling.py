@@ -3,6 +3,11 @@
 One step of a node then stands for several of the job. The values are changed only inside ``optimizer.step()``, and not
 during its closure. So schedulers, logs and checkpoints have the script's own.
 :mod:`gradientmail_core.algorithms.job_rate` chooses them.
+
+Special cases (Devices):
+
+* Prodigy's rate is scaled for the number of machines, and a machine that joins begins a new estimate of its step size.
+  Other optimizers that find their own rate, and schedule-free ones, aren't scaled.
 """
 
 import math

@@ -5,6 +5,11 @@ a few values of a few tensors are sampled around each write, and again after the
 
 An ordinary step can take a merge back, too, when the training oscillates. A copy does so every time, so a tensor whose
 earlier writes have mostly lasted is not reported.
+
+Special cases (Devices):
+
+* An optimizer that undoes merges can be missed if a merge moves the weights less than about three steps do. If you
+  switch to one during the training, the error can come ten merges late.
 """
 
 import math

@@ -1,4 +1,10 @@
-"""Leaves out the GPUs of a host that somebody else is using."""
+"""Leaves out the GPUs of a host that somebody else is using.
+
+Special cases (Hosts):
+
+* A host leaves out NVIDIA cards on which other programs compute. ``--env CUDA_VISIBLE_DEVICES=0,1`` takes those cards
+  anyway. If the login sets that variable, as Slurm does, only its cards are used.
+"""
 
 from __future__ import annotations
 

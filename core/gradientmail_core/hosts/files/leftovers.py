@@ -1,4 +1,10 @@
-"""What a run leaves on a host: fetches the small files that scripts have written, and tells the user of the rest."""
+"""What a run leaves on a host: fetches the small files that scripts have written, and tells the user of the rest.
+
+Special cases (Hosts):
+
+* At each end, a host's files of up to 10 MB are fetched, and 100 MB in all. The next start moves the others aside, so
+  that the script can't resume from a checkpoint that you have deleted on your computer.
+"""
 
 import os
 import re

@@ -1,6 +1,14 @@
 """The project that hosts get: the folder in which the user starts, and the paths added with ``--include``.
 
 A host has each file below ``files/`` and its whole path, so that relative paths such as ``../data`` keep working.
+
+Special cases (Hosts):
+
+* ``--exclude`` with a name, such as ``wandb``, matches anywhere. With a slash, such as ``./out``, it is a path.
+* A host gets the targets of symbolic links. An absolute path in the command's arguments points to the host's copy.
+* A host knows your git commit, branch and changed files, but gets the history only with ``--include .git``.
+* The first 2,000 code and configuration files of up to 256 KiB are read at the start, so you can edit them during the
+  job. You are warned if a late host gets any other file that has changed.
 """
 
 import glob

@@ -1,6 +1,12 @@
 """With ``--no-local``: fetches the files that the script has saved on a host.
 
 A result replaces only an earlier result, and no code from a host gets to a place where something would run it.
+
+Special cases (Hosts):
+
+* With ``--no-local``, the first named host that works defines the job. Its results replace only earlier results, which
+  move to ``.gradientmail/results``. If you have a file of the same name, the host's version goes there instead, and so
+  do code and hidden files.
 """
 
 import filecmp

@@ -1,4 +1,10 @@
-"""Answers the hosts' questions about this computer's Hugging Face cache."""
+"""Answers the hosts' questions about this computer's Hugging Face cache.
+
+Special cases (Hosts):
+
+* With ``--no-local``, download gated models to your computer first. A host may then ask for up to 32 repositories in
+  your cache, and the terminal shows each. A streamed dataset always needs the hub.
+"""
 
 import os
 import re

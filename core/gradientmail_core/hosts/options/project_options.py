@@ -1,4 +1,10 @@
-"""Reads the hosts' options that a project keeps in ``[tool.gradientmail]`` of its ``pyproject.toml``."""
+"""Reads the hosts' options that a project keeps in ``[tool.gradientmail]`` of its ``pyproject.toml``.
+
+Special cases (Hosts):
+
+* The keys of ``[tool.gradientmail]`` are the arguments of ``Hosts``, such as ``host-folder``. Flags add to its lists,
+  and replace its other values. With ``on = ["gpu-2"]`` there, ``gradientmail run`` needs no flag.
+"""
 
 import os
 import tomllib

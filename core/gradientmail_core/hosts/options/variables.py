@@ -1,4 +1,15 @@
-"""The variables that hosts get: the run's settings, the store's credentials, and those that the user names."""
+"""The variables that hosts get: the run's settings, the store's credentials, and those that the user names.
+
+Special cases (Hosts):
+
+* ``--env NAME`` also finds a value in ``.env``, and ``HF_TOKEN`` after ``hf auth login``. ``WANDB_MODE`` and
+  ``WANDB_DISABLED`` are always sent. Values travel inside the ssh connection, and aren't stored on the host.
+* A host has the variables of your login there, but not its conda environment or ``PYTHONPATH``. ``--env`` overrides
+  them, for the installation, the script and ``--when-done``.
+* A host stops if Python code or a Hydra file reads a variable that only your computer has, unless it is a key or
+  describes the machine. Other uses aren't noticed.
+* A bucket's temporary keys aren't renewed on the hosts.
+"""
 
 import os
 import re

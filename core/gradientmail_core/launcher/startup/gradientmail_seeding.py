@@ -5,6 +5,14 @@ new layer, and each shuffle or split. So nothing depends on what was drawn befor
 skipped.
 
 Like the hooks, this needs only the standard library of Python 3.7.
+
+Special cases (Data):
+
+* ``gradientmail run`` seeds unseeded generators again at each new layer, and at each shuffle or split of ``datasets``,
+  scikit-learn, pandas, ``random``, NumPy or ``random_split``. Moving such a line keeps its result, and editing it gives
+  another. Seed other draws, such as ``torch.randperm``, if a cache may skip code before them.
+* A random name or port is then equal on all machines, too. Take it from ``uuid`` or ``secrets``.
+* With ``--no-own-order``, only shuffles and splits are equal on all machines, and with ``--no-split-work`` only splits.
 """
 
 from __future__ import annotations

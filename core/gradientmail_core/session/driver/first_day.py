@@ -1,4 +1,10 @@
-"""Gives all machines the same date for chat templates, which write it into samples: that of the first machine."""
+"""Gives all machines the same date for chat templates, which write it into samples: that of the first machine.
+
+Special cases (Hugging Face):
+
+* A chat template that writes today's date gets that of the first machine. Without ``gradientmail run``, create the
+  callback before you apply the template.
+"""
 
 import functools
 import os

@@ -2,6 +2,20 @@
 
 They share the steps and the model. Each framework has its own epochs and its own order of the data, and its nodes check
 these among themselves. One framework makes the job's evaluations, because the other one couldn't read their results.
+
+Special cases (mlx-lm):
+
+* A job with both mlx-lm and PyTorch takes no streams, several loaders, plain loops or quantized base model. It also
+  takes no adapter on a mixture of experts or a tied embedding, and no DoRA on an embedding.
+* The defaults for LoRA differ: PEFT adapts ``q_proj`` and ``v_proj`` in all blocks of a Llama with a scale of 1, and
+  mlx-lm all linear layers in the last 16 blocks with a scale of 20. mlx-lm's full fine-tuning freezes the embedding,
+  the last norm and the head, so freeze them in PyTorch too.
+* mlx-lm may not read the RoPE settings that transformers 5 has saved. In ``config.json``, copy the values under
+  ``rope_parameters`` to ``rope_theta`` and ``rope_scaling``.
+* mlx-lm's loss includes one padding token after each row. Of PyTorch's schedules, only those of transformers are
+  compared with MLX's.
+* MLX machines notice a PyTorch script's early stop late or not at all. No optimizer state passes between the
+  frameworks, and a job that one has finished alone is a new training for the other.
 """
 
 from dataclasses import asdict, replace

@@ -2,6 +2,19 @@
 
 If all code that takes part is known, one node makes each evaluation while the others train, and they get its result
 later. Otherwise each trainer evaluates at its usual place, with the same merged model held until its next step.
+
+Special cases (Evaluations):
+
+* By default, every machine also evaluates if the script has a moving average, a ``validation_step`` that changes the
+  module's attributes, or a checkpoint for every score.
+* With ``evaluate="once"``, read results only in ``on_evaluate``, ``on_log``, ``on_val_loss_report`` or a Lightning
+  callback's ``on_validation_end``. A late machine gets all earlier results. Evaluations are skipped if the network or
+  the budget allows too few merges.
+* Your own call of ``trainer.evaluate()`` uses the machine's own weights. With sentence-transformers' ``fit``, each
+  machine saves the best model since it has joined.
+* A machine that is alone scores its own weights, and later machines get them with the rounding of one merge.
+* ``export --best`` doesn't give a moving average, and knows only the evaluations since layers were last unfrozen.
+  ``gradientmail fork`` continues a job that has stopped early.
 """
 
 import time

@@ -1,4 +1,14 @@
-"""Remote checkpoints: a node's whole state, saved to the mailbox, so that a restart needs no file of its own."""
+"""Remote checkpoints: a node's whole state, saved to the mailbox, so that a restart needs no file of its own.
+
+Special cases (Failures):
+
+* A remote checkpoint has the optimizer, schedule, scaler, counters and random state, and replaces the upload after
+  SIGTERM. Only Lightning includes callbacks, and supports several processes, with DDP and without their random states.
+* The mailbox keeps each node's newest remote checkpoint, of at most 64 GiB. One is skipped if the last upload is still
+  running.
+* For remote checkpoints, your own ``iterate_batches`` of mlx-lm may use only NumPy's global generator.
+  ``MlxCheckpoint`` holds neither the iteration nor the position in the data.
+"""
 
 import contextlib
 from collections.abc import Callable, Mapping

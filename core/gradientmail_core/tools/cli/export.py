@@ -5,6 +5,19 @@ parameters aren't included, and of tied weights only one.
 
 The core imports no training framework, so ``gradientmail_hf`` writes the folder for ``--hf``. It registers its function
 as the entry point ``hf`` of the group ``gradientmail.exports``.
+
+Special cases (Exports):
+
+* ``--step 500`` may give a slightly earlier or later merge than the one that was evaluated at step 500. If the store
+  has lost the newest merge, you get an earlier one.
+* ``--hf`` leaves out settings that name code, such as ``auto_map``. It needs a folder if a model without an adapter has
+  frozen weights or unmerged buffers, or if an adapter trains tied weights, biases or a prompt encoder. Any checkpoint
+  works as that folder.
+* LoRA, rsLoRA and DoRA are converted between PEFT and mlx-lm, also with ranks that vary by layer. Adapters that change
+  the base model, as with ``modules_to_save`` or PiSSA, aren't.
+* A run keeps a model at each of your save intervals, or else after each fifth of the job. It keeps the newest
+  ``save_total_limit`` of them, or else four, with 4 to 12 bytes for each trained parameter.
+* A fork keeps the secret and the order of the data, but no evaluations or invitations.
 """
 
 import json

@@ -1,6 +1,11 @@
 """``gradientmail gc URL``: deletes the files that crashed machines left in a run's mailbox, and compacts jobs.
 
 It may run while nodes train, and can be interrupted at any time.
+
+Special cases (Costs):
+
+* An hour after a job has ended, ``gradientmail gc`` compacts each of its models to at most 5 bytes for each trained
+  parameter. That downloads them, which on S3 can cost as much as a year of storage. A short job can grow by one copy.
 """
 
 import asyncio
