@@ -155,7 +155,7 @@ def fill_placeholders(text: str) -> str:
 
 def list_documents() -> list[Path]:
     """The documents that may contain results."""
-    return [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    return [ROOT / "README.md", ROOT / "benchmarks" / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def main(arguments: Sequence[str]) -> int:

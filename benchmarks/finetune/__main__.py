@@ -1,4 +1,4 @@
-"""Measures how much sooner several machines finish real fine-tunes. See docs/time-to-finish.md for the method.
+"""Measures how much sooner several machines finish real fine-tunes. See benchmarks/README.md for the method.
 
 Each finished trial is appended to a file and skipped from then on, so you can stop and continue at any time. Several
 processes with the same file share the work. Trials with the timing "clock" mostly sleep.

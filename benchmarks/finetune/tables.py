@@ -1,8 +1,8 @@
-"""Formats the rows as the Markdown tables of the README and of docs/time-to-finish.md."""
+"""Formats the rows as the Markdown tables of README.md, docs/results.md and benchmarks/README.md."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from statistics import fmean
+from statistics import fmean, median
 from typing import Final, TypeAlias
 
 from benchmarks.finetune.grid import ABLATIONS, FLEETS, GRID, SEEDS, WHOLE_GRID, Series, list_pairs, list_trials
@@ -54,6 +54,21 @@ def format_summary(rows: Rows) -> str:
             job = [""] * len(job)
     figures = ["simulated speed-up", "loss alone", "loss shared", "the model is"]
     return _format_table(["job", "parameters", "batch", "steps", "machines", *figures], lines)
+
+
+def format_fleets(rows: Rows) -> str:
+    """Return a line for each number of machines, with the speed-ups and how many of the whole models are as good."""
+    cells = {
+        trial: seeds for series in (*WHOLE_GRID, *list_pairs()) for trial, seeds in judge_seeds(series, rows).items()
+    }
+    lines = []
+    for nodes in sorted({trial.nodes for trial in cells}):
+        means = [average(seeds) for trial, seeds in cells.items() if trial.nodes == nodes]
+        speed_ups = sorted(mean.time_ratio for mean in means)
+        spread = f"{speed_ups[0]:.1f} to {speed_ups[-1]:.1f}" if len(means) > 1 else ""
+        good = sum(mean.is_as_good for mean in means)
+        lines.append([str(nodes), f"{median(speed_ups):.1f}", spread, f"{good} of {len(means)}"])
+    return _format_table(["machines", "median speed-up", "range", "cases that are as good"], lines)
 
 
 def format_grid(rows: Rows, seed: int = 0) -> str:
@@ -215,6 +230,7 @@ def _format_table(head: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
 
 TABLES: Final[Mapping[str, Callable[[Rows], str]]] = {
     "finetune_summary": format_summary,
+    "finetune_fleets": format_fleets,
     "finetune_pairs": format_pairs,
     "finetune_whole": format_whole,
     "finetune_ablation": format_ablation,

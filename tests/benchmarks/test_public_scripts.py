@@ -15,7 +15,7 @@ from benchmarks.public_scripts.public_script import REASONS, SHARING, Edit, Publ
 
 
 def test_batches_have_ten_pinned_scripts_of_different_owners():
-    scripts, manual = read_scripts(), (Path(__file__).parents[2] / "docs" / "compatibility.md").read_text()
+    scripts, manual = read_scripts(), (Path(__file__).parents[2] / "benchmarks" / "README.md").read_text()
     assert {*Counter(one.batch for one in scripts).values()} == {10}
     assert len({one.repository.partition("/")[0].lower() for one in scripts}) == len(scripts)
     for one in scripts:

@@ -4,7 +4,6 @@ import json
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch
@@ -13,13 +12,13 @@ from safetensors.torch import load_file
 import gradientmail_core as gm
 from gradientmail_core import events
 from gradientmail_core.algorithms import stored_precision
+from gradientmail_core.protocol import format_versions
 from gradientmail_core.protocol.format_versions import FORMATS
 from gradientmail_core.tools.cli.main import run_command
 from tests.released import program, stored_fields
 from tests.released.stored_runs import EXPORTS, RUNS, TAPE, export, migrate, read_objects, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-ROOT = Path(__file__).parents[2]
 
 
 def train_on(case, mailbox, nodes):
@@ -128,14 +127,6 @@ def test_stored_fields_have_not_changed(number):
 
 
 def test_formats_and_commits_are_documented():
-    section = (
-        (ROOT / "docs" / "protocol" / "older-jobs.md")
-        .read_text(encoding="utf-8")
-        .split("## Formats\n")[1]
-        .split("\n## ")[0]
-    )
-    rows = [
-        [cell.strip(" `") for cell in line.split("|")[1:4]] for line in section.splitlines() if line.startswith("| ")
-    ]
-    assert {int(number): version for number, _, version in rows if number.isdecimal()} == FORMATS
-    assert all(commit in section for commit, _ in EXPORTS)
+    history = format_versions.__doc__
+    assert [int(number) for number in re.findall(r"^\* (\d+)[ :]", history, re.MULTILINE)] == list(FORMATS)
+    assert all(commit in history for commit, _ in EXPORTS)

@@ -1,6 +1,6 @@
 """Trains a language model from scratch with this library, with gradientmail 0.0.2, or with none.
 
-Each training replaces its row in ``rows.jsonl``. ``docs/performance/peer.md`` has the method and the commands.
+Each training replaces its row in ``rows.jsonl``. ``benchmarks/README.md`` has the method and the commands.
 """
 
 import argparse

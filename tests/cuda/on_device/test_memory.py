@@ -1,4 +1,4 @@
-"""The device memory that ``docs/performance/overhead.md`` tells users to leave free."""
+"""The device memory that ``docs/results.md`` tells users to leave free."""
 
 import subprocess
 
