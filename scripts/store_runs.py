@@ -104,7 +104,7 @@ def pack(mailbox: Path, target: Path) -> None:
 def main() -> None:
     """Store the runs of the commit on the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("commit", help="a commit of this repository, as docs/protocol/older-jobs.md names it")
+    parser.add_argument("commit", help="a commit of this repository, as protocol/format_versions.py names it")
     parser.add_argument("--to", type=Path, default=RUNS, help="the folder with the runs of all commits")
     parser.add_argument("--only", nargs="+", metavar="CASE", help="these cases and trainers instead of all")
     options = parser.parse_args()

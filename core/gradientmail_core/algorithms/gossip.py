@@ -196,7 +196,7 @@ class FactoredGossip(RemembersArguments):
         parameters), and the one with the highest loss: a perplexity of 19.42 after 10B tokens, where DiLoCo has 18.65.
 
         Its Nesterov momentum can drive the nodes apart, and the paper too reports unstable runs. ``FactoredGossip()``
-        is the same with a stable momentum. ``docs/performance/gossip.md`` compares that with DiLoCo.
+        is the same with a stable momentum. ``benchmarks/README.md`` compares that with DiLoCo.
         """
         values = {"mix1": All(), "mix2": Nothing(), "outer": make_published_nesterov()}
         return _make_preset(changes, sync_every=sync_every, **values, revised=("outer",))
@@ -209,7 +209,7 @@ class FactoredGossip(RemembersArguments):
         15.52 after 30B. The sensitive tensors are the embedding, the head and the first two blocks, 43 % of the paper's
         1.5B parameters. It says only that there are "few" partners; three are our choice. ``mix2=Pair()`` needs a third
         of the downloads. ``mix2_on=()`` covers every tensor, and ``mixes_per_round=2`` averages twice; both reduce the
-        loss in our study (``docs/performance/gossip.md``).
+        loss in our study (``benchmarks/README.md``).
         """
         outer = make_published_nesterov()
         return _make_preset(

@@ -2,6 +2,32 @@
 
 A run has the format number that is in its manifest. If you change a key, a field or the meaning of one, add a number
 here. Old nodes then stop before they write, instead of taking new records for damaged ones.
+
+This is what each format added, with a git commit that writes it. Formats 3 and 5 to 10 are only for jobs.
+
+* tape (c57d8d8): its commits are under ``tape/``. See ``is_tape_manifest``.
+* 1 (985eea5): the protocol without the additions below. Nodes compare only the names and shapes of the trained
+  parameters, and one digest of all frozen ones.
+* 2 (a8ce6dc): ``descriptions/``, and the manifest's ``readable_since``.
+* 3 (a8ce6dc): assignments, orders as JSON, and ``job_steps`` in snapshots and commits.
+* 4 (387cbfd): ``base/``, the manifest's ``base`` and ``splits_work``, number formats that vary by round, and the
+  section ``copy``. A change's result has a checksum in place of its SHA-256.
+* 5 (8ec43ce): ``measures`` in commits, and ``since`` in assignments.
+* 6 (be0e48f): evaluations, kept models, checks of updates, overdue steps, compact orders, divided streams,
+  ``job/once/`` and ``job/verdicts/``.
+* 7 (e51214f): upgrades, ``job/endings/``, and changes of the learning rate in results.
+* 8 (391a589): ``job/trainings/``, ``job/best/``, ``job/replaced``, the step shape and the date, and the unit in
+  heartbeats.
+* 9 (b2a3a70): ``job/weights/``, ``job/logs/``, the order ``completions``, and the call ``swapped`` in results.
+* 10 (c0d830a7): ``overlap`` and ``redundant`` in the measures, and ``momentum`` in rates.
+* 11 (ea9779ec): ``descriptions/{run}.files``, in runs that begin with a model of transformers or PEFT; ``job/state/``;
+  ``identity.evidence`` and ``instead_of`` in trainings; ``failures`` and ``skipped_steps`` in checks; ``unmoved`` and
+  ``skipped_steps`` in snapshots; ``steps_on_rest`` in the step shape; ``untimed_steps`` in verdicts; digests of streams
+  and held-out data without computed fields.
+* 12: PEFT's names and shapes for mlx-lm's adapters, with ``is_mlx_adapter`` in the manifest; ``output`` and
+  ``lora_scales`` in the description; a run's preset, and the merge ``Mean``; the agreements between frameworks; all
+  options, ``paths``, ``adapter`` and ``is_guest`` in trainings; ``job/reports/``; a loop's objects; checksums of
+  deltas and changes, without a secret.
 """
 
 import re

@@ -15,7 +15,7 @@ from gradientmail_core.utils.number_formatting import format_bytes
 MOST_MEMORY: Final = 0.4
 """The share of the memory that one node may use if two are to fit. The rest is for loader workers and GPU copies."""
 MERGE_BYTES: Final = 22
-"""The bytes that a node adds for each trained parameter, in memory or files. See ``docs/performance/overhead.md``."""
+"""The bytes that a node adds for each trained parameter, in memory or files. See ``docs/results.md``."""
 MAILBOX_BYTES: Final = 12
 """The mailbox's size for each trained parameter: the first model in fp32, and the changes of about 30 merges."""
 SPARE_BYTES: Final = 1 << 27
