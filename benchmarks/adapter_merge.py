@@ -1,6 +1,6 @@
 """Measures what merging a 7B model's LoRA adapter takes from the training thread, in copies of the adapter.
 
-    python benchmarks/adapter_merge.py [--steps 24] [--step-seconds 4]
+    python -m benchmarks.adapter_merge [--steps 24] [--step-seconds 4]
 
 Two processes share a job through a directory. The model has all modules of Llama 7B, and an adapter of 40 M parameters.
 Its frozen weights are left out, noise stands for training, and sleep for the GPU. All times are processor times.

@@ -17,6 +17,7 @@ TOPICS = (
     "Hugging Face",
     "mlx-lm",
     "Accelerate",
+    "Your own loop",
     "Data",
     "Evaluations",
     "Hooks",

@@ -1,4 +1,14 @@
-"""Takes a trainer's logs to the log of its job, and gives the trainer the job's entries instead."""
+"""Takes a trainer's logs to the log of its job, and gives the trainer the job's entries instead.
+
+Special cases (Hooks):
+
+* A late machine's loggers also get the earlier logs, except for those before a checkpoint that it lacks. After SIGKILL,
+  the last 30 seconds of a lone machine's log can be missing.
+* A ``Trainer`` callback that has ``on_log`` and other hooks gets this machine's own values, at once. So do the
+  callbacks of mlx-lm, and Lightning's ``callback_metrics``.
+* Values that Lightning logs with ``reduce_fx="sum"`` are averaged over the machines, not added up.
+* Of a tracker other than MLflow and W&B, a run that several machines write to gets equal values several times.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence

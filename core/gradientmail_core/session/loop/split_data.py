@@ -1,4 +1,23 @@
-"""The loader that :meth:`Session.split` returns, which gives a hand-written loop its share of a job's batches."""
+"""The loader that :meth:`Session.split` returns, which gives a hand-written loop its share of a job's batches.
+
+Special cases (Your own loop):
+
+* A loop that never asks ``is_mine`` gets only the batches that it trains. It must divide its sums by
+  ``loader.batches_seen``, accumulate by ``loader.ends_step``, and take its step from ``loader.position``. Of its moving
+  averages, only PyTorch's ``AveragedModel`` and diffusers' ``EMAModel`` get updates for other machines' steps.
+* The index of ``enumerate`` isn't the batch's own. Look up cached data with ``loader.batch_index``. Batches near an
+  epoch's border may be trained in the next or the previous one.
+* Between two epochs, ``for batch in loader`` reads all the data, so that you can score it.
+* If the loop validates before its optimizer's step, or names nothing in ``split``, each machine scores its own weights.
+* A step for leftover batches after an epoch changes nothing while several machines validate the same model.
+* A late machine repeats the best epoch with one step. Files that the disk has from that epoch or a later one stay as
+  they are. After a kill, ``split`` puts them back, if you start in the same working directory.
+* Without ``loader.epochs()``, a late machine runs through the epochs that are over, with one step in each. If a loop
+  without ``best=`` replaces a file from before its join, that stays under a name such as ``best.pt.before-step-400``.
+* The run merges the parameters that are trainable when the session is created, BatchNorm's statistics, and other
+  tensors that an optimizer trains, except with DeepSpeed. The processes of ``torchrun`` are one machine, and all run
+  the same lines. With a sharded model and no ``loader.epochs()``, call ``session.close()`` on all before you save.
+"""
 
 import itertools
 import sys

@@ -1,4 +1,10 @@
-"""Keeps a start that trains no step from destroying the files of earlier starts."""
+"""Keeps a start that trains no step from destroying the files of earlier starts.
+
+Special cases (Failures):
+
+* If a start that trains no step ends with an exception, each earlier file keeps its name, because the new one may be
+  half written.
+"""
 
 import glob
 import os
