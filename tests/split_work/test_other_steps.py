@@ -66,6 +66,26 @@ def test_two_machines_each_see_whole_epochs_and_train_a_part(tmp_path, batches, 
     assert machines[0].weight == machines[1].weight
 
 
+def test_accumulation_across_epochs_loses_no_gradient(tmp_path, caplog):
+    def loop(machine):
+        batches = 1
+        loader = machine.session.split(range(48), accumulate=2)
+        for _ in loader:
+            if loader.is_mine:
+                time.sleep(0.02)
+                machine.model.weight.sum().backward()
+            batches += 1
+            if batches % 2 == 0:
+                if loader.is_mine:
+                    machine.seen.append(machine.model.weight.grad.item())
+                machine.optimizer.step()
+                machine.optimizer.zero_grad()
+
+    for machine in run_pair(tmp_path, loop):
+        assert set(machine.seen[1:]) == {2}
+    assert "has stepped before the last batch" in caplog.text
+
+
 def test_start_after_the_end_stays_within_the_schedule(tmp_path, monkeypatch):
     def loop(machine):
         scheduler = OneCycleLR(machine.optimizer, 1.0, 12, cycle_momentum=False)

@@ -27,7 +27,7 @@ class ScriptLoop:
     Attributes:
         conditions: The loop's tests of the job's step count, such as ``loader.position % 100 == 0``.
         warnings: Messages about values that the loop computes wrongly when machines share its steps.
-        counter_warnings: Those of the ``warnings`` that also hold if the loop sees the steps of all machines.
+        counter_warnings: The messages in place of ``warnings``, if the loop sees the steps of all machines.
         caches: Expressions such as ``latents[index]``, which look something up by the batch's index.
         averages: The moving averages that the loop updates in each step.
         has_break: Whether the loop contains a ``break`` or a ``return``.
@@ -88,8 +88,10 @@ def read_loop(
     tree = parse_code(code)
     if tree is None:  # without a source, only the counter's usual name can be recognized
         has_own_counter = "global_step" in values and "position" not in code.co_names and counter is None
-        about_counter = [_describe_counter("global_step", code.co_name)] if has_own_counter else []
-        return ScriptLoop(warnings=about_counter, counter_warnings=about_counter)
+        if not has_own_counter:
+            return ScriptLoop()
+        counted = "global_step", code.co_name
+        return ScriptLoop(warnings=[_describe_counter(*counted)], counter_warnings=[_describe_late_counter(*counted)])
 
     # Find the loops around the running line, outermost first.
     loops = [node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)]
@@ -104,8 +106,9 @@ def read_loop(
     restarted = counters.intersection(_find_restarted(loops))
     counter_lines = {use.id: use.lineno for use in _find_deciding_names(loops[0]) if use.id in counters - restarted}
     count_lines = {use.id: use.lineno for use in _find_deciding_names(batch_loop) if use.id in restarted}
-    counter_warnings = [_describe_counter(name, f"{file}:{line}") for name, line in counter_lines.items()]
-    warnings = counter_warnings + [_describe_batch_count(name, f"{file}:{line}") for name, line in count_lines.items()]
+    counter_warnings = [_describe_late_counter(name, f"{file}:{line}") for name, line in counter_lines.items()]
+    warnings = [_describe_counter(name, f"{file}:{line}") for name, line in counter_lines.items()]
+    warnings += [_describe_batch_count(name, f"{file}:{line}") for name, line in count_lines.items()]
 
     # Warn about a mean over len(data).
     for node in ast.walk(tree):
@@ -197,6 +200,14 @@ def _describe_counter(name: str, place: str) -> str:
         f"The loop's own counter `{name}` ({place}) counts only this machine's steps. With several machines, an end, "
         f'a checkpoint or a rate that depends on it comes too late. Give split() counter="{name}", and the end of the '
         "job as steps=. If it starts again in each epoch, leave it as it is, and test loader.batch_index instead."
+    )
+
+
+def _describe_late_counter(name: str, place: str) -> str:
+    """Return the warning that a counter of a loop that sees all steps lacks those from before its machine's join."""
+    return (
+        f"On a machine that joins late, the loop's counter `{name}` ({place}) lacks the earlier epochs. If it counts "
+        f'optimizer steps, give split() counter="{name}", and otherwise keep="{name}".'
     )
 
 

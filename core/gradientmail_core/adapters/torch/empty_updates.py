@@ -38,6 +38,20 @@ def empty_updates(optimizers: Sequence[Any]) -> Iterator[None]:
         yield
 
 
+@contextmanager
+def gradients_set_aside(optimizers: Sequence[Any]) -> Iterator[None]:
+    """Within this context, the parameters have no gradients, so ``zero_grad()`` can't discard those that they had."""
+    parameters = {parameter for optimizer in optimizers for parameter in _list_parameters(optimizer)}
+    gradients = {parameter: parameter.grad for parameter in parameters}
+    for parameter in parameters:
+        parameter.grad = None
+    try:
+        yield
+    finally:
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient
+
+
 def has_pending_gradients(optimizers: Sequence[Any]) -> bool:
     """Return whether an update would use gradients: they are finite, and not all zero. This waits for the GPU."""
     parameters = [parameter for optimizer in optimizers for parameter in _list_parameters(optimizer)]

@@ -90,10 +90,18 @@ class LoopFollowers:
         self._last_position = self._driver.position
 
     @contextmanager
-    def other_step(self, averages: Sequence[LoopAverage]) -> Iterator[None]:
-        """Enclose a step of another machine that the loop sees. Its optimizers and schedulers end up unchanged."""
+    def other_step(self, averages: Sequence[LoopAverage], *, is_accumulating: bool) -> Iterator[None]:
+        """Enclose a step of another machine that the loop sees. Its optimizers and schedulers end up unchanged.
+
+        Args:
+            is_accumulating: Whether the loop has yet to use its last gradients. They stay for its next own update.
+        """
         before = [average.count_updates() for average in averages]
         with ExitStack() as stack:
+            if is_accumulating and framework_of(self._adapter) == "torch":
+                from gradientmail_core.adapters.torch.empty_updates import gradients_set_aside
+
+                stack.enter_context(gradients_set_aside(self._list_optimizers()))
             stack.enter_context(self.empty_updates())
             if self.schedules is not None and self.schedules.moves_in_steps:
                 stack.enter_context(self.schedules.idling())

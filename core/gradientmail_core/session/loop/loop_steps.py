@@ -66,6 +66,8 @@ class LoopSteps:
         self._updates_in_step = 0
         self._expected_updates = 1
         """The optimizer updates in the previous step. A loop may make several in each."""
+        self._is_accumulating = False
+        """Whether no update has followed the last batch that this machine has trained."""
         self._has_waited = False
         """Whether :meth:`note_update` has already finished this step in the driver."""
         self._has_warned = False
@@ -122,6 +124,7 @@ class LoopSteps:
             for index, batch in enumerate(turn.batches):
                 self.others.note_own_batch(batch)
                 self._begin_batch(first_index + index, index + 1 == turn.count)
+                self._is_accumulating = True
                 with driver.data.noise:
                     yield batch
             for batch in () if self._updates_in_step else self.others.fill_own_step():
@@ -193,6 +196,7 @@ class LoopSteps:
                 self._undo_update()
             return self.is_idling
         self._warn_of_early_update()
+        self._is_accumulating = False
         self._updates_in_step += 1
         if not self.is_last_batch or self._updates_in_step != self._expected_updates:
             return False
@@ -283,7 +287,8 @@ class LoopSteps:
         self._lagging_step = step
         self._counter.show(step - 1)
         try:
-            with self._average_lag.other_steps(), self.followers.other_step(self._marks.script.averages):
+            following = self.followers.other_step(self._marks.script.averages, is_accumulating=self._is_accumulating)
+            with self._average_lag.other_steps(), following:
                 yield
         finally:
             self._lagging_step = own_step
@@ -364,10 +369,9 @@ class LoopSteps:
 
     def _warn_of_early_update(self) -> None:
         """Warn once if the optimizer has stepped before the last batch of a step."""
-        if not self.is_last_batch and not self._has_warned and not self.others.is_wanted:
+        if not self.is_last_batch and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "GradientMail: The optimizer has stepped before the last batch of a step. An epoch's short step may "
-                "come anywhere. Put the forward and backward pass under `if loader.is_mine:`, or step under "
-                "`if loader.ends_step:`."
+                "GradientMail: The optimizer has stepped before the last batch of a step. An epoch ends with a "
+                "step, however few batches are left, and that step may come anywhere. Step under `if loader.ends_step`."
             )
