@@ -33,8 +33,8 @@ def is_torch_tensor(value: object) -> bool:
 
 
 def map_tensors(value: Any, change: Callable[[Any], object]) -> Any:
-    """Return a copy of nested containers, with ``change(tensor)`` for each PyTorch tensor and NumPy array in them."""
-    return _map_leaves(value, lambda leaf: change(leaf) if _is_tensor(leaf) else leaf)
+    """Return a copy of nested containers, with ``change(tensor)`` for each tensor of PyTorch, NumPy or MLX."""
+    return map_leaves(value, lambda leaf: change(leaf) if _is_tensor(leaf) else leaf)
 
 
 def pack(state: object, model_tensors: Sequence[Any]) -> Packed:
@@ -55,6 +55,9 @@ def pack(state: object, model_tensors: Sequence[Any]) -> Packed:
             if tensor.dtype.kind not in _NUMBER_KINDS:
                 raise ValueError(f"an array has the dtype {tensor.dtype}")
             entries.append(["numpy", tensor.dtype.name, tensor.shape])
+            copied.append(tensor)
+        elif _is_mlx_array(tensor):
+            entries.append(["mlx", str(tensor.dtype).rpartition(".")[2].replace("bool", "bool_"), tensor.shape])
             copied.append(tensor)
         elif not _is_dense(tensor):
             raise ValueError("a tensor is sharded, quantized or sparse")
@@ -102,25 +105,29 @@ def unpack(packed: Packed, model_tensors: Sequence[Any], place: Callable[[Any], 
             is_mark = isinstance(leaf, str) and leaf.startswith(_TENSOR_MARK)
             return tensors[int(str(leaf).removeprefix(_TENSOR_MARK))] if is_mark else leaf
 
-        return _map_leaves(decode_value(encoded), fill)
-    except (TypeError, LookupError, RuntimeError, OverflowError) as error:
+        return map_leaves(decode_value(encoded), fill)
+    except (TypeError, LookupError, AttributeError, RuntimeError, OverflowError) as error:
         raise ValueError(str(error)) from error
 
 
-def _map_leaves(value: Any, change: Callable[[Any], object]) -> Any:
+def map_leaves(value: Any, change: Callable[[Any], object]) -> Any:
     """Return a copy of nested dictionaries, lists, tuples and deques, with ``change(item)`` for all other items."""
     if isinstance(value, Mapping):
-        return {key: _map_leaves(item, change) for key, item in value.items()}
+        return {key: map_leaves(item, change) for key, item in value.items()}
     if not isinstance(value, list | tuple | deque):
         return change(value)
-    items = [_map_leaves(item, change) for item in value]
+    items = [map_leaves(item, change) for item in value]
     if isinstance(value, deque):
         return deque(items, value.maxlen)
     return tuple(items) if isinstance(value, tuple) else items
 
 
 def _is_tensor(value: object) -> bool:
-    return isinstance(value, np.ndarray) or is_torch_tensor(value)
+    return isinstance(value, np.ndarray) or is_torch_tensor(value) or _is_mlx_array(value)
+
+
+def _is_mlx_array(value: object) -> bool:
+    return "mlx.core" in sys.modules and isinstance(value, sys.modules["mlx.core"].array)
 
 
 def _is_dense(tensor: Any) -> bool:
@@ -144,6 +151,8 @@ def _read_bytes(tensor: Any) -> Packed:
     """Return the bytes of a tensor's or an array's values, in host memory."""
     if isinstance(tensor, np.ndarray):
         return np.frombuffer(np.ascontiguousarray(tensor).data, np.uint8)
+    if _is_mlx_array(tensor):
+        return np.array(tensor.flatten().view(sys.modules["mlx.core"].uint8))
     from gradientmail_core.adapters.torch.device_copies import to_host
 
     flat = to_host(tensor).contiguous().view(-1)
@@ -151,10 +160,14 @@ def _read_bytes(tensor: Any) -> Packed:
 
 
 def _view_bytes(data: Packed, kind: str, dtype_name: str, shape: list[int]) -> Any:
-    """Return the NumPy array or the PyTorch tensor with which ``data`` begins."""
+    """Return the tensor of NumPy, MLX or PyTorch with which ``data`` begins."""
     if kind == "numpy" and dtype_name.isalnum() and np.dtype(dtype_name).kind in _NUMBER_KINDS:
         dtype = np.dtype(dtype_name)
         return data[: math.prod(shape) * dtype.itemsize].view(dtype).reshape(shape)
+    if kind == "mlx":
+        mx = sys.modules["mlx.core"]
+        mlx_dtype = vars(mx)[dtype_name]
+        return mx.array(data[: math.prod(shape) * mlx_dtype.size]).view(mlx_dtype).reshape(shape)
     torch = sys.modules["torch"]
     torch_dtype = vars(torch)[dtype_name]
     if kind != "torch" or not isinstance(torch_dtype, torch.dtype):

@@ -8,7 +8,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from gradientmail_core.adapters.objects.packed_state import Packed, is_torch_tensor, map_tensors, pack, unpack
+from gradientmail_core.adapters.objects.packed_state import (
+    Packed,
+    is_torch_tensor,
+    map_leaves,
+    map_tensors,
+    pack,
+    unpack,
+)
 from gradientmail_core.adapters.plain_values import encode_value
 from gradientmail_core.errors import ConfigurationError
 
@@ -37,10 +44,9 @@ class ScriptObject:
         self.name = name
         self._value = value
         self._model = model
-        is_holder = _has_state_dict(value) or _is_container(value) or hasattr(value, "__dict__")
-        if not (is_holder or isinstance(value, np.ndarray)) or isinstance(value, type):
+        if isinstance(value, type) or not (_is_read_whole(value) or any(_list_attributes(value, model))):
             raise ConfigurationError(
-                f"state= has {value!r:.60}, which can't be changed in place.",
+                f"state= has {value!r:.60}, which has no state that can be changed in place.",
                 'Hand over objects, lists or dictionaries. Name a variable that holds a number: keep="name".',
             )
 
@@ -116,23 +122,31 @@ def list_script_objects(state: object, model: object) -> list[ScriptObject]:
 
 def _read(value: Any, model: object) -> object:
     """Return the state of a handed-over object, without copying its tensors."""
-    if _has_state_dict(value):
-        return value.state_dict()
-    if _is_container(value) or is_torch_tensor(value) or isinstance(value, np.ndarray):
-        return value
-    return {
-        name: attribute.state_dict() if _has_state_dict(attribute) else attribute
-        for name, attribute in _list_attributes(value, model)
-    }
+    if _is_read_whole(value):
+        return _expand(value, model)
+    return {name: _expand(attribute, model) for name, attribute in _list_attributes(value, model)}
+
+
+def _expand(value: Any, model: object) -> object:
+    """Return ``value`` with the state of each object in it that has a ``state_dict``, as in a list of modules.
+
+    An object that the session looks after becomes None.
+    """
+
+    def read(leaf: Any) -> object:
+        if not _has_state_dict(leaf):
+            return leaf
+        return None if _is_looked_after(leaf, model) else leaf.state_dict()
+
+    return read(value) if _has_state_dict(value) else map_leaves(value, read)
 
 
 def _list_attributes(holder: object, model: object) -> Iterator[tuple[str, Any]]:
     """Yield the names and values of the attributes that make up the state of an object without a ``state_dict``."""
-    for name, attribute in vars(holder).items():
-        if _has_state_dict(attribute):
-            if not _is_looked_after(attribute, model):
-                yield name, attribute
-        elif not isinstance(attribute, str | PurePath) and _is_data(attribute):
+    for name, attribute in getattr(holder, "__dict__", {}).items():
+        if isinstance(attribute, str | PurePath) or _is_looked_after(attribute, model):
+            continue
+        if _has_state_dict(attribute) or _is_data(_expand(attribute, model)):
             yield name, attribute
 
 
@@ -156,7 +170,7 @@ class _Writer:
             target.load_state_dict(state)
         elif _has_state_dict(target):
             target.load_state_dict(self._place(state, target.state_dict(), is_in_place=False))
-        elif _is_container(target) or is_torch_tensor(target) or isinstance(target, np.ndarray):
+        elif _is_read_whole(target):
             if self._place(state, target, is_in_place=True) is not target:
                 raise TypeError(f"the stored state is no such {type(target).__name__}")
         else:
@@ -166,9 +180,7 @@ class _Writer:
         """Set the attributes of an object without a ``state_dict``. Those that are no part of its state stay."""
         current = dict(_list_attributes(target, self._model))
         for name, value in state.items():
-            if _has_state_dict(current.get(name)):
-                self.write(current[name], value)
-            elif name in current or not hasattr(target, name):
+            if name in current or not hasattr(target, name):
                 setattr(target, name, self._place(value, current.get(name), is_in_place=True))
 
     def _place(self, value: Any, current: Any, *, is_in_place: bool) -> Any:
@@ -178,6 +190,10 @@ class _Writer:
             current: What the object has in the place of ``value``; None if it has nothing.
             is_in_place: Whether to fill and return ``current`` where it fits, because the script may refer to it.
         """
+        if is_in_place and _has_state_dict(current):
+            if not _is_looked_after(current, self._model):
+                self.write(current, value)
+            return current
         if is_torch_tensor(value):
             return self._place_tensor(value, current, is_in_place=is_in_place)
         if isinstance(value, np.ndarray):
@@ -191,7 +207,8 @@ class _Writer:
             if not (is_in_place and isinstance(current, MutableMapping)):
                 return pairs
             current.clear()
-            current.update(pairs)
+            for key, item in pairs.items():  # a module of MLX is a dictionary with another update()
+                current[key] = item
             return current
         if not isinstance(value, list | tuple | deque):
             return value
@@ -241,8 +258,10 @@ def _has_state_dict(value: object) -> bool:
     return all(callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
-def _is_container(value: object) -> bool:
-    return isinstance(value, MutableMapping | list | deque)
+def _is_read_whole(value: object) -> bool:
+    """Return whether an object has a ``state_dict``, or is itself a container or a tensor that can be overwritten."""
+    is_mutable = isinstance(value, MutableMapping | list | deque | np.ndarray) or is_torch_tensor(value)
+    return is_mutable or _has_state_dict(value)
 
 
 def _is_data(value: object) -> bool:

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
+from gradientmail_core import ConfigurationError
 from gradientmail_core.adapters.objects.script_object import ScriptObject, list_script_objects
 
 
@@ -107,3 +108,31 @@ def test_damaged_bytes_load_or_are_refused(place, byte):
         assert not target
     else:
         assert len(target) in (2, 3)
+
+
+def test_modules_in_a_list_stay_the_same_objects():
+    source, target = (SimpleNamespace(averages=[make_model(), make_model()]) for _ in range(2))
+    modules = list(target.averages)
+    transfer(source, target)
+
+    assert target.averages == modules
+    torch.testing.assert_close(modules[1].state_dict(), source.averages[1].state_dict())
+
+
+def test_copy_of_an_mlx_model_is_loaded():
+    mx = pytest.importorskip("mlx.core")
+    layers = pytest.importorskip("mlx.nn")
+    source, target = (layers.Sequential(layers.Linear(200, 100)) for _ in range(2))
+    source.set_dtype(mx.bfloat16)
+    source.count = mx.array(3)
+    transfer(source, target)
+
+    inputs = mx.ones(200)
+    assert mx.array_equal(target(inputs), source(inputs))
+    assert (target.count.item(), target.layers[0].weight.dtype) == (3, mx.bfloat16)
+
+
+@pytest.mark.parametrize("value", [0.5, "text", (1, 2), print, lambda: 0, SimpleNamespace(path="a"), nn.Linear])
+def test_value_without_a_state_is_refused(value):
+    with pytest.raises(ConfigurationError, match="no state that can be changed"):
+        list_script_objects([value], None)
