@@ -30,6 +30,7 @@ def accumulating(machine, batches, accumulate):
     scaler = torch.GradScaler("cpu")
     machine.trained = []
     machine.sums = []
+    machine.counts = []
     step = 0
     loader = machine.session.split([{"n": n} for n in range(batches)], epochs=3, accumulate=accumulate, counter="step")
     for _ in loader.epochs():
@@ -49,6 +50,7 @@ def accumulating(machine, batches, accumulate):
                 machine.optimizer.zero_grad(set_to_none=False)
                 scheduler.step()
                 step += 1
+                machine.counts.append(step)
                 assert is_mine or machine.weight == before
         machine.sums.append(total / len(loader))
     machine.seen = [step, scheduler.last_epoch, steps]
@@ -63,6 +65,7 @@ def test_two_machines_each_see_whole_epochs_and_train_a_part(tmp_path, batches, 
     for machine in machines:
         assert machine.sums == pytest.approx([1, 1, 1], abs=0.21)  # a long step may come after the short one
         assert len(set(machine.seen)) == 1
+        assert machine.counts[2:-2] == sorted(machine.counts[2:-2])  # the job's first and last step keep their numbers
     assert machines[0].weight == machines[1].weight
 
 

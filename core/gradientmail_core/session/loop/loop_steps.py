@@ -266,8 +266,17 @@ class LoopSteps:
     def _see_other_steps(self, own_batches: int) -> Iterator[object]:
         """Yield the batches for other machines' steps before the one that begins, and set the counter for that one."""
         self._counter.show(self.position - 1)
-        if self.may_see_others:
-            yield from self.others.before_step(self.position, own_batches)
+        if not self.may_see_others:
+            return
+        yield from self.others.before_step(self.position, own_batches)
+
+        # A step may come before its turn, as at a pass's start. It then gets that number, so the count never falls.
+        place = self.others.seen
+        every = self._names.every
+        needs_number = self._is_validation_due or self.position == self._driver.job.steps
+        if self.others.is_wanted and place < self.position and not needs_number and not (every and place % every == 0):
+            self._lagging_step = place
+            self._counter.show(place - 1)
 
     def _show_other_step(self, step: int) -> AbstractContextManager[None] | None:
         """Return the context in which the loop sees another machine's ``step``.
@@ -285,6 +294,7 @@ class LoopSteps:
         """Within this context, the position and the script's counter are those of another machine's ``step``."""
         own_step = self._lagging_step
         self._lagging_step = step
+        self._last_seen_step = max(self._last_seen_step, step)
         self._counter.show(step - 1)
         try:
             following = self.followers.other_step(self._marks.script.averages, is_accumulating=self._is_accumulating)

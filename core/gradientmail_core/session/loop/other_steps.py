@@ -105,6 +105,11 @@ class OtherSteps:
         self.is_wanted = False
         self.is_showing = False
 
+    @property
+    def seen(self) -> int:
+        """The steps of the job that the loop has seen, including one of its own that has just begun."""
+        return self._pass.seen
+
     def begin_pass(self, start: int, end: int) -> None:
         """Begin a ``for`` over the steps after ``start``, up to ``end``."""
         self._pass = Pass.between(start, end, self._job)
