@@ -55,7 +55,7 @@ class _BucketSender:
     def send(self, state: object, bucket: dist.GradBucket) -> Future[Tensor]:  # type: ignore[name-defined]
         buffer: Tensor = bucket.buffer()
         is_plain = self._method.kind == "powersgd" and self._step < PLAIN_STEPS
-        words = len(buffer) if is_plain else count_words(self._method, (one.shape for one in bucket.gradients()))
+        words = len(buffer) if is_plain else count_words(self._method, (part.shape for part in bucket.gradients()))
         if bucket.is_last():
             self._step += 1
         work: Any = dist.all_reduce(buffer[:words], async_op=True)

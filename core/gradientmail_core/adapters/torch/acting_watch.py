@@ -12,7 +12,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from gradientmail_core.adapters.instances import find_instances
 
 ACTING_STEPS: Final = 3
-"""In so many watched steps the model must act. A loop that evaluates at intervals may hit one or two by chance."""
+"""The watched steps in which a model must act to count. An evaluation at intervals may hit two by chance."""
 
 
 class ActingWatch:

@@ -8,7 +8,7 @@ from gradientmail_core.events import logger
 from gradientmail_core.session.loop.loop_objects import LoopObjects
 
 WATCHED_STEPS: Final = 12
-"""After so many steps of other machines, an average that moves in every tenth step has had its turn."""
+"""The steps of other machines that are watched. An average that moves in every tenth step has moved by then."""
 
 
 class AverageLag:

@@ -23,7 +23,6 @@ import itertools
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
-from contextlib import ExitStack
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
@@ -35,6 +34,7 @@ from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.script_reader.script_loop import find_loop_frame, read_loop
 from gradientmail_core.session.driver.driver import Driver, JobPlan, Train
 from gradientmail_core.session.driver.session_job import OnLeader
+from gradientmail_core.session.loop.leftover_update import LeftoverUpdate
 from gradientmail_core.session.loop.loop_evaluator import Evaluate, LoopEvaluator, OnResult
 from gradientmail_core.session.loop.loop_followers import LoopFollowers
 from gradientmail_core.session.loop.loop_job import LoopJob
@@ -146,10 +146,7 @@ class SplitData(Generic[T]):
         weakref.finalize(self, self._files.release)
         self._has_inspected_source = False
         self._mistakes = LoopMistakes(find_module(adapter) if isinstance(data, range) else None)
-        self._after_batches = ExitStack()
-        """Keeps an update after an epoch's last batch from changing the model that all machines validate."""
-        self._may_update_after_batches = False
-        """Whether the script may still make that update."""
+        self._leftover_update = LeftoverUpdate()
         self._agreed_step = 0
         self._agreed_count = 0
         """How often :meth:`agree` was called at ``_agreed_step``."""
@@ -274,7 +271,7 @@ class SplitData(Generic[T]):
                 yield from self._run_epoch(loop, epoch, start)
                 next_step = (epoch + 1) * self._epoch_steps
         finally:
-            self._after_batches.close()
+            self._leftover_update.close()
             self._files.release()
         self._close_if_job_is_over()
 
@@ -297,7 +294,7 @@ class SplitData(Generic[T]):
         if state.repeated is None:
             state.stop(step)
         self._finish_step()
-        self._after_batches.close()
+        self._leftover_update.close()
         state.finish(EPOCHS, step)
         self._close_if_job_is_over()
 
@@ -488,7 +485,7 @@ class SplitData(Generic[T]):
         That holds after the job's end, in another machine's step, and once while the model is held for a validation.
         """
         loop = self._loop
-        return loop is not None and (loop.is_idling or loop.others.is_showing or self._may_update_after_batches)
+        return loop is not None and (loop.is_idling or loop.others.is_showing or self._leftover_update.is_expected)
 
     @property
     def _epoch_end(self) -> int:
@@ -526,7 +523,7 @@ class SplitData(Generic[T]):
                     "Shorten the data, or give split() the last step as steps=. To stop early, call loader.stop().",
                 )
             self._end_batches(loop)
-        self._after_batches.close()
+        self._leftover_update.close()
         loop.state.finish(EPOCHS, self._epoch_end)
 
     def _end_batches(self, loop: LoopSteps) -> None:
@@ -545,22 +542,10 @@ class SplitData(Generic[T]):
             step = self._epoch_end if state.repeated is None else state.repeated.step
             state.hold(step)
             self._counter.show(step)
-            self._expect_update_after_batches(loop)
+            if self._job.accumulate > 1:
+                self._leftover_update.expect(state, loop.followers)
         else:
             state.share_objects(Moment.BEFORE_EPOCH_END, self._epoch_end)
-
-    def _expect_update_after_batches(self, loop: LoopSteps) -> None:
-        """Allow the optimizer step that a loop makes for an epoch's leftover batches, while the model is held.
-
-        A machine that has never met another one applies it, as the stock script does. On any other it changes nothing,
-        because all machines validate the same model. That costs less than one step of an epoch.
-        """
-        if self._job.accumulate == 1:
-            return
-        self._may_update_after_batches = True
-        self._after_batches.callback(setattr, self, "_may_update_after_batches", False)
-        if not loop.state.holds_own:
-            self._after_batches.enter_context(loop.followers.empty_updates())
 
     def _begin_next_epoch(self, state: LoopState) -> None:
         """Advance to the next epoch for a loop that counts epochs itself, instead of using :meth:`epochs`.
@@ -645,9 +630,8 @@ class SplitData(Generic[T]):
             raise ConfigurationError(
                 "The loop trains on the loader twice in an epoch.", "Count each pass as an epoch of split()."
             )
-        if self._may_update_after_batches and self._loop is not None:
-            self._may_update_after_batches = False
-            self._loop.state.keep_update()
+        if self._leftover_update.is_expected and self._loop is not None:
+            self._leftover_update.note(self._loop.state)
             return False
         expects_update = self._is_in_step or self._is_idling or self._is_between_epochs or self._has_ended
         if self._has_epochs and not expects_update:
