@@ -20,12 +20,22 @@ from benchmarks.finetune.grid import (
     GRID,
     SEEDS,
     WHOLE_GRID,
+    Series,
     estimate_cpu_seconds,
+    list_fours,
     list_pairs,
     list_trials,
 )
+from benchmarks.finetune.halves import HALVES, Half
 from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, Method, Rows, Timing, Trial, append_row, read_rows
-from benchmarks.finetune.tables import format_ablation, format_grid, format_methods, format_pairs, format_whole
+from benchmarks.finetune.tables import (
+    format_ablation,
+    format_grid,
+    format_methods,
+    format_pairs,
+    format_targets,
+    format_whole,
+)
 from benchmarks.finetune.tasks import TASKS
 from gradientmail_core.algorithms.job_rules import WITHOUT
 
@@ -39,6 +49,8 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--data", type=Path, help="folder with banking77/ and gsm8k/ (default: load from the hub)")
     parser.add_argument("--whole", action="store_true", help="run the whole models, and not the cut ones")
     parser.add_argument("--pairs", action="store_true", help="run each job of the whole models on two machines")
+    parser.add_argument("--fours", action="store_true", help="run the whole fine-tunes of 600 steps on four machines")
+    parser.add_argument("--half", choices=get_args(Half), help="run and show only the tasks of this half")
     parser.add_argument(
         "--ablate", nargs="*", choices=WITHOUT, metavar="RULE", help="switch these rules off in turn (default: all)"
     )
@@ -46,6 +58,7 @@ def build_parser() -> argparse.ArgumentParser:
     lengths = sorted({series.steps for series in (*GRID, *WHOLE_GRID)})
     parser.add_argument("--steps", type=int, choices=lengths, help="run only the jobs of this length")
     parser.add_argument("--rows", type=Path, help="file of finished trials; name a new one to start over")
+    parser.add_argument("--alone", type=Path, help="file for one machine's rows (default: --rows)")
     parser.add_argument("--logs", type=Path, default=Path("build/finetune"), help="folder for the trainers' output")
     parser.add_argument("--list", action="store_true", help="only list the missing trials, with their time")
     for name, choices in FILTERS.items():
@@ -54,14 +67,25 @@ def build_parser() -> argparse.ArgumentParser:
     return parser
 
 
+def read_finished(options: argparse.Namespace) -> Rows:
+    """Return the finished trials of the selected half. Of the file ``--alone``, only one machine's trials count."""
+    stored = read_rows(options.alone) if options.alone else {}
+    rows = {trial: row for trial, row in stored.items() if trial.method == "alone"} | read_rows(options.rows)
+    return {trial: row for trial, row in rows.items() if _is_in_half(trial.task, options)}
+
+
+def list_targets(options: argparse.Namespace) -> list[Series]:
+    """Return the selected series that have a target."""
+    grid = [*(list_pairs() if options.pairs else ()), *(list_fours() if options.fours else ())]
+    return [series for series in grid if _is_in_half(series.task, options)]
+
+
 def list_missing(options: argparse.Namespace, rows: Rows) -> list[Trial]:
     """Return the selected trials that have no row yet.
 
     Trials at the best learning rate appear only after trials on one machine have found that rate.
     """
-    grid = [*(WHOLE_GRID if options.whole else ()), *(list_pairs() if options.pairs else ())]
-    if not grid and options.ablate is None:
-        grid += GRID
+    grid = [*(WHOLE_GRID if options.whole else ()), *list_targets(options), *(GRID if _is_cut(options) else ())]
     trials: list[Trial] = []
     for series in (candidate for candidate in grid if options.steps in (None, candidate.steps)):
         trials += (trial for seed in options.seed or range(series.seeds) for trial in list_trials(series, rows, seed))
@@ -84,11 +108,12 @@ def claim_missing(options: argparse.Namespace) -> Iterator[Trial]:
     locks = options.rows.with_suffix(".locks")
     seen = set[Trial]()
     locks.mkdir(parents=True, exist_ok=True)
-    while missing := [pending for pending in list_missing(options, read_rows(options.rows)) if pending not in seen]:
+    while missing := [pending for pending in list_missing(options, read_finished(options)) if pending not in seen]:
         seen.add(trial := missing[0])
         with suppress(Timeout), FileLock(locks / "-".join(map(str, astuple(trial))), timeout=0):
-            if trial not in (rows := read_rows(options.rows)):
-                print(f"{_describe(trial, rows)} ({_sum_up(missing, rows)})", flush=True)
+            if trial not in read_finished(options):
+                costs = _read_costs(options)
+                print(f"{_describe(trial, costs)} ({_sum_up(missing, costs)})", flush=True)
                 yield trial
 
 
@@ -106,7 +131,7 @@ def measure_missing(options: argparse.Namespace) -> int:
             print(f"  failed: {error!r}. The trainers' output is in {options.logs}.", file=sys.stderr, flush=True)
             failed.add(trial)
         else:
-            append_row(trial, result, options.rows)
+            append_row(trial, result, options.alone if options.alone and trial.method == "alone" else options.rows)
             print(f"  loss {result.loss}" + (f" after {result.seconds} s" if result.seconds else ""), flush=True)
     return len(failed)
 
@@ -118,15 +143,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.data is not None and not options.data.exists():
         parser.error(f"{options.data} doesn't exist")
     options.rows = options.rows or (ROWS if options.ablate is None else ABLATION_ROWS)
-    is_cut = not (options.whole or options.pairs) and options.ablate is None
+    is_cut = _is_cut(options)
     options.seed = options.seed or (SEEDS[:1] if is_cut else ())
     if options.list:
-        missing = list_missing(options, rows := read_rows(options.rows))
-        print(*(_describe(trial, rows) for trial in missing), sep="\n")
-        print(_sum_up(missing, rows), file=sys.stderr)
+        missing = list_missing(options, read_finished(options))
+        costs = _read_costs(options)
+        print(*(_describe(trial, costs) for trial in missing), sep="\n")
+        print(_sum_up(missing, costs), file=sys.stderr)
         return 0
     failures = measure_missing(options)
-    rows = read_rows(options.rows)
+    rows = read_finished(options)
     if is_cut:
         print(*(table(rows, seed) for seed in options.seed for table in (format_grid, format_methods)), sep="\n")
     if options.whole or options.pairs:
@@ -135,12 +161,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(format_whole(rows))
     if options.ablate is not None:
         print(format_ablation(rows))
+    if targets := list_targets(options):
+        print(format_targets(targets, rows))
     return 1 if failures else 0
+
+
+def _is_cut(options: argparse.Namespace) -> bool:
+    return not (options.whole or options.pairs or options.fours) and options.ablate is None
+
+
+def _is_in_half(task: str, options: argparse.Namespace) -> bool:
+    return options.half is None or options.half == HALVES.get(task)
+
+
+def _read_costs(options: argparse.Namespace) -> Rows:
+    """Return the rows that tell how long a trial takes. The project's own rows do so for a new file, too."""
+    return {**read_rows(ROWS), **read_finished(options)}
 
 
 def _matches(trial: Trial, options: argparse.Namespace) -> bool:
     chosen = {name: values for name in FILTERS if (values := getattr(options, name))}
-    return all(getattr(trial, name) in values for name, values in chosen.items())
+    is_chosen = all(getattr(trial, name) in values for name, values in chosen.items())
+    return is_chosen and _is_in_half(trial.task, options)
 
 
 def _describe(trial: Trial, rows: Rows) -> str:

@@ -53,6 +53,14 @@ PRICED_SHARE = 0.1
 """A trial like a priced job has this share of its time and prices, because virtual hours cost processor time, too."""
 SEEDS: Final = (0, 1)
 
+FEW_MERGES: Final = (
+    Series("short-t5", 120, 3, fleets=(2,)),
+    Series("short-causal", 100, 3, fleets=(2,)),
+    Series("short-lora", 60, 1, fleets=(2,)),
+    Series("short-lora-intents", 48, 1, fleets=(2,)),
+)
+"""Short jobs on links so slow that two machines merge fewer than ten times."""
+
 WHOLE_GRID: Final = (
     Series("whole-causal", SHORT, 0.1, fleets=(2, 4)),
     Series("whole-lora", SHORT, 0.05),
@@ -67,7 +75,7 @@ WHOLE_GRID: Final = (
     Series("whole-long", 10_000, 0.05, fleets=(32,)),
     Series("whole-bf16", 800, 1, fleets=(4,)),
     Series("whole-dpo", 800, 0.05, fleets=(8,)),
-    Series("whole-minilm", 600, 1, fleets=(8,)),
+    Series("whole-minilm", 600, 1, fleets=(4, 8)),
     Series("whole-smol", SHORT, 0.05, fleets=(8,)),
     Series("whole-grpo-lora", SHORT, 0.05, fleets=(4,), seeds=3),
     Series("whole-grpo", SHORT, 0.1, fleets=(4,), seeds=3),
@@ -79,8 +87,17 @@ WHOLE_GRID: Final = (
     Series("scratch-letters", 800, 0.3, fleets=(2, 4)),
     Series("whole-batches", 200, 0.05, fleets=(2, 4)),
     Series("whole-t5", 200, 0.05, fleets=(2,)),
-    Series("whole-lion", 600, 1, fleets=(2,)),
-    Series("whole-sgd", 600, 1, fleets=(2,)),
+    Series("whole-lion", 600, 1, fleets=(2, 4)),
+    Series("whole-sgd", 600, 1, fleets=(2, 4)),
+    Series("scratch-cnn", 1200, 0.3, fleets=(2,)),
+    Series("scratch-deep-cnn", 1500, 0.3, fleets=(2,)),
+    Series("whole-regression", 600, 1, fleets=(2, 4)),
+    Series("whole-minilm-regression", 600, 1, fleets=(2, 4)),
+    Series("whole-reward", 600, 1, fleets=(2, 4)),
+    Series("whole-embeddings", 500, 1, fleets=(2,)),
+    Series("whole-intents", 600, 1, fleets=(2, 4)),
+    Series("whole-unclipped", 600, 1, fleets=(2, 4)),
+    *FEW_MERGES,
 )
 
 
@@ -90,6 +107,11 @@ def list_pairs() -> list[Series]:
     for series in WHOLE_GRID:
         pairs.setdefault((series.task, series.steps), replace(series, fleets=(2,), seeds=len(SEEDS)))
     return list(pairs.values())
+
+
+def list_fours() -> list[Series]:
+    """Return the whole fine-tunes of 600 steps at one step per bit, as series on four machines."""
+    return [replace(series, fleets=(4,)) for series in list_pairs() if (series.steps, series.steps_per_bit) == (600, 1)]
 
 
 def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = SHORT) -> Trial:

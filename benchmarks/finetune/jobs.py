@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
-from benchmarks.finetune import data, diffusion, grpo, scratch
+from benchmarks.finetune import data, diffusion, encoders, grpo, scratch
 from benchmarks.finetune.tasks import Kind, Task
 
 Sample: TypeAlias = Mapping[str, Any]
@@ -34,6 +34,8 @@ HELD_OUT_TEXTS = 384
 HELD_OUT_PROBLEMS = 96
 UNTRAINED_TEXTS = 128
 HELD_OUT_LINES: Final = 2048
+LABEL_NOISE: Final = 0.6
+"""The standard deviation of the noise in a regression's labels. That of their true values is 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +128,43 @@ def _load_classifier(task: Task, folder: Path | None) -> Job:
         for text, (_, intent) in zip(texts, train + test, strict=True)
     ]
     return Job(task, model, samples[: len(train)], _make_batches(samples[len(train) :], collate_text), collate_text)
+
+
+def _load_encoder(task: Task, folder: Path | None) -> Job:
+    """Return a regression, a reward model or embeddings. All seeds have the same labels and pairs."""
+    from transformers import AutoModel, AutoModelForSequenceClassification, AutoTokenizer
+
+    train, test = _read_intents(folder, HELD_OUT_CLASSES)
+    intents = sorted({intent for _, intent in train})
+    tokenizer = AutoTokenizer.from_pretrained(task.model)
+    texts = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
+    names = {intent: tokenizer.encode(intent.replace("_", " "))[1:] for intent in intents}  # without [CLS]
+    if task.kind == "embed questions":
+        model = AutoModel.from_pretrained(task.model, add_pooling_layer=False)
+    else:
+        model = AutoModelForSequenceClassification.from_pretrained(task.model, num_labels=1)
+    renumber = _cut_vocabulary(task, model, [*texts, *names.values()])
+    questions = [(renumber(text), intent) for text, (_, intent) in zip(texts, train + test, strict=True)]
+    draws = random.Random(0)
+    values = {intent: draws.gauss(0, 1) for intent in intents}
+
+    def make_samples(rows: Sequence[tuple[list[int], str]]) -> list[Sample]:
+        if task.kind == "rate questions":
+            return [{"input_ids": text, "labels": draws.gauss(values[intent], LABEL_NOISE)} for text, intent in rows]
+        if task.kind == "reward intents":
+            wrong = (draws.choice([other for other in intents if other != intent]) for _, intent in rows)
+            return [
+                {"first": text + renumber(names[intent]), "second": text + renumber(names[other])}
+                for (text, intent), other in zip(rows, wrong, strict=True)
+            ]
+        groups = ([text for text, other in rows if other == intent] for intent in intents)
+        shuffled = (draws.sample(group, len(group)) for group in groups)
+        pairs = [{"first": text, "second": group[place - 1]} for group in shuffled for place, text in enumerate(group)]
+        return list(draws.sample(pairs, len(pairs)))  # a held-out batch needs pairs of different intents
+
+    collate = collate_text if task.kind == "rate questions" else encoders.collate_pairs
+    samples = make_samples(questions[: len(train)])
+    return Job(task, model, samples, _make_batches(make_samples(questions[len(train) :]), collate), collate)
 
 
 def _load_language_model(task: Task, folder: Path | None) -> Job:
@@ -234,7 +273,8 @@ def _load_encoder_decoder(task: Task, folder: Path | None) -> Job:
         {"input_ids": renumber(text), "decoder_input_ids": renumber(start + answer[:-1]), "labels": renumber(answer)}
         for text, answer in zip(questions, answers, strict=True)
     ]
-    model = get_peft_model(model, LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
+    if task.is_lora:
+        model = get_peft_model(model, LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
     held_out = _make_batches(samples[len(train) :], _collate_translations)
     return Job(task, model, samples[: len(train)], held_out, _collate_translations)
 
@@ -246,7 +286,8 @@ def _load_gray_images(task: Task, folder: Path | None) -> Job:
         return [{"pixel_values": image, "labels": int(label)} for image, label in zip(pixels, labels, strict=True)]
 
     collate: Callable[..., Batch] = torch.utils.data.default_collate
-    return Job(task, scratch.ResNet(), encode("train"), _make_batches(encode("test"), collate), collate)
+    model = scratch.CLASSIFIERS[task.model]()
+    return Job(task, model, encode("train"), _make_batches(encode("test"), collate), collate)
 
 
 def _load_letters(task: Task, folder: Path | None) -> Job:
@@ -303,4 +344,7 @@ LOADERS: Final[Mapping[Kind, Callable[[Task, Path | None], Job]]] = {
     "classify gray images": _load_gray_images,
     "write letters": _load_letters,
     "translate to intents": _load_encoder_decoder,
+    "rate questions": _load_encoder,
+    "reward intents": _load_encoder,
+    "embed questions": _load_encoder,
 }

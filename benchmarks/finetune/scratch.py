@@ -1,6 +1,8 @@
-"""Two tiny models that train from scratch. They are called like those of transformers, at a fraction of the time."""
+"""Tiny models that train from scratch. They are called like those of transformers, at a fraction of the time."""
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from torch import Tensor, nn
@@ -51,6 +53,31 @@ class ResNet(nn.Module):
     def forward(self, pixel_values: Tensor, labels: Tensor | None = None) -> Output:
         logits = self.head(self.blocks(self.stem(pixel_values).relu()).mean((2, 3)))
         return Output(logits, None if labels is None else functional.cross_entropy(logits, labels))
+
+
+class CNN(nn.Module):
+    """Classifies gray images, with three stages of ``depth`` convolutions with BatchNorm, and no shortcuts."""
+
+    def __init__(self, depth: int) -> None:
+        super().__init__()
+        self.stages = nn.Sequential()
+        inputs = 1
+        for outputs in (CHANNELS, 2 * CHANNELS, 4 * CHANNELS):
+            for stride in (2, *[1] * (depth - 1)):
+                self.stages.extend([_make_convolution(inputs, outputs, 3, stride), nn.ReLU()])
+                inputs = outputs
+        self.head = nn.Linear(inputs, CLASSES)
+
+    def forward(self, pixel_values: Tensor, labels: Tensor | None = None) -> Output:
+        logits = self.head(self.stages(pixel_values).mean((2, 3)))
+        return Output(logits, None if labels is None else functional.cross_entropy(logits, labels))
+
+
+CLASSIFIERS: Final[Mapping[str, Callable[[], nn.Module]]] = {
+    "resnet": ResNet,
+    "cnn": partial(CNN, 1),
+    "deep cnn": partial(CNN, 2),
+}
 
 
 class DecoderBlock(nn.Module):

@@ -6,7 +6,9 @@ from statistics import fmean, median
 from typing import Final, TypeAlias
 
 from benchmarks.finetune.grid import ABLATIONS, FLEETS, GRID, SEEDS, WHOLE_GRID, Series, list_pairs, list_trials
+from benchmarks.finetune.halves import HALVES
 from benchmarks.finetune.rows import Result, Rows, Trial
+from benchmarks.finetune.targets import find_least_speed_up, list_misses
 from benchmarks.finetune.tasks import BERT, PYTHIA, TASKS
 from benchmarks.finetune.verdict import Verdict, average, judge
 
@@ -24,6 +26,15 @@ EFFECTS: Final = {"loss": "{:+.3f}", "accuracy": "{:+.1%}", "seconds": "{:+.0f}"
 HEADLINE: Final = WHOLE_GRID[1:4]
 SIZES: Final = {PYTHIA: "14 M", BERT: "4.4 M"}
 """The parameters of the headline's models as published, before their unused tokens are dropped."""
+SEED_FIGURES: Final[Mapping[str, Callable[[Verdict], str]]] = {
+    "loss alone": lambda verdict: f"{verdict.alone.loss:.3f}",
+    "loss (limit)": lambda verdict: f"{verdict.result.loss:.3f} ({verdict.most_loss:.3f})",
+    "accuracy (limit)": lambda verdict: f"{verdict.result.accuracy:.1%} ({verdict.least_accuracy:.1%})",
+    "as good": lambda verdict: "good" if verdict.is_as_good else "worse",
+    "merges": lambda verdict: f"{verdict.result.merges:.1f}",
+    "moved / alone": lambda verdict: "?" if verdict.moved_ratio is None else f"{verdict.moved_ratio:.2f}",
+    "speed-up": lambda verdict: f"{verdict.time_ratio:.2f}",
+}
 
 
 def judge_series(series: Series, rows: Rows, seed: int = 0) -> dict[Trial, Verdict]:
@@ -134,6 +145,28 @@ def format_whole(rows: Rows) -> str:
     head = ["job", "loss", "accuracy", "speed-up", "merges", "forgets more by", "mean", "each seed"]
     lines = (line for job, fleets in jobs.items() for line in (*job, *fleets))
     return _format_table(head, ([*line, *[""] * (len(head) - len(line))] for line in lines))
+
+
+def format_targets(grid: Sequence[Series], rows: Rows) -> str:
+    """Return a line for each series, with the figures of each seed, and then how many series meet their target.
+
+    Each series has a single fleet. One without rows is listed too, and misses its target.
+    """
+    lines = []
+    commits = set[str]()
+    met = 0
+    for series in grid:
+        seeds = [verdict for cell in judge_seeds(series, rows).values() for verdict in cell]
+        misses = list_misses(series, seeds)
+        met += not misses
+        commits.update(verdict.result.commit for verdict in seeds)
+        job = [series.task, HALVES[series.task], f"{series.steps:,}", str(series.fleets[0])]
+        figures = ("; ".join(map(format_figure, seeds)) for format_figure in SEED_FIGURES.values())
+        outcome = f"**{', '.join(misses)}**" if misses else "met"
+        lines.append([*job, *figures, f"{find_least_speed_up(series):.2f}", outcome])
+    table = _format_table(["task", "half", "steps", "machines", *SEED_FIGURES, "least speed-up", "target"], lines)
+    measured = f" Measured at {', '.join(sorted(commits))}." if any(commits) else ""
+    return f"{table}\n{met} of {len(grid)} jobs meet their target.{measured}\n"
 
 
 def format_ablation(rows: Rows) -> str:

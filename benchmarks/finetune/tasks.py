@@ -15,6 +15,9 @@ Kind: TypeAlias = Literal[
     "classify gray images",
     "write letters",
     "translate to intents",
+    "rate questions",
+    "reward intents",
+    "embed questions",
 ]
 Optimizer: TypeAlias = Literal["adamw", "prodigy", "prodigy as in diffusers", "sgd", "lion"]
 Decay: TypeAlias = Literal["linear", "cosine", "none"]
@@ -25,6 +28,7 @@ class Task:
     """A model, and the recipe by which it is trained.
 
     Attributes:
+        model: Its name on the Hugging Face Hub, or for gray images in ``scratch.CLASSIFIERS``.
         layers: How many of the model's layers are kept. With 0, it keeps all layers, and every token that occurs.
         batch: The samples in a step.
         rate: The learning rate that such recipes usually have.
@@ -135,9 +139,36 @@ TASKS: Final[Mapping[str, Task]] = {
              confirms=True, decay="cosine", optimizer="lion", cpu_seconds=(0.06, 0.06)),
         Task("whole-sgd", "BERT-Tiny, full, SGD", "classify intents", BERT, 0, 32, 0.05,
              confirms=True, decay="cosine", optimizer="sgd", cpu_seconds=(0.06, 0.06)),
-        Task("scratch-resnet", "ResNet from scratch, SGD", "classify gray images", "", 0, 64, 0.1,
+        Task("scratch-resnet", "ResNet from scratch, SGD", "classify gray images", "resnet", 0, 64, 0.1,
              warmup=0.0, decay="cosine", clips=False, optimizer="sgd", cpu_seconds=(0.023, 0.07)),
         Task("scratch-letters", "Transformer from scratch", "write letters", "", 0, 16, 1e-2,
              warmup=0.05, decay="cosine", cpu_seconds=(0.023, 0.07)),
+        # Two machines have harmed jobs like these. Each has a relative, so that a mend of one is judged on another.
+        Task("scratch-cnn", "CNN from scratch, SGD", "classify gray images", "cnn", 0, 64, 0.05,
+             warmup=0.0, decay="cosine", clips=False, optimizer="sgd", cpu_seconds=(0.02, 0.1)),
+        Task("scratch-deep-cnn", "Deeper CNN from scratch, SGD", "classify gray images", "deep cnn", 0, 32, 0.03,
+             confirms=True, warmup=0.05, clips=False, optimizer="sgd", cpu_seconds=(0.023, 0.1)),
+        Task("whole-regression", "BERT-Tiny, full, regression", "rate questions", BERT, 0, 32, 1e-4,
+             cpu_seconds=(0.045, 0.15)),
+        Task("whole-minilm-regression", "MiniLM, full, regression", "rate questions", MINILM, 0, 8, 5e-5,
+             confirms=True, cpu_seconds=(0.2, 0.35)),
+        # These compare texts, or have the usual length of a whole fine-tune.
+        Task("whole-reward", "BERT-Tiny, full, reward model", "reward intents", BERT, 0, 16, 3e-4,
+             confirms=True, cpu_seconds=(0.06, 0.15)),
+        Task("whole-embeddings", "BERT-Tiny, full, embeddings", "embed questions", BERT, 0, 32, 2e-4,
+             confirms=True, cpu_seconds=(0.075, 0.15)),
+        Task("whole-intents", "Pythia, full on intents", "write intents", PYTHIA, 0, 8, 1e-4,
+             confirms=True, cpu_seconds=(0.08, 0.26)),
+        Task("whole-unclipped", "BERT-Tiny, full, no decay or clipping", "classify intents", BERT, 0, 32, 5e-4,
+             confirms=True, decay="none", clips=False, cpu_seconds=(0.045, 0.15)),
+        # These are over after a few merges. The first is the kind of job that two machines have harmed most.
+        Task("short-t5", "T5, full, high rate", "translate to intents", T5, 0, 1, 1e-3,
+             warmup=0.0, cpu_seconds=(0.45, 3.0)),
+        Task("short-causal", "Pythia, full, high rate", "write intents", PYTHIA, 0, 4, 3e-4,
+             confirms=True, warmup=0.0, cpu_seconds=(0.1, 0.26)),
+        Task("short-lora", "Pythia, LoRA SFT, larger batch", "solve problems", PYTHIA, 0, 4, 2e-4,
+             is_lora=True, confirms=True, cpu_seconds=(0.3, 0.07)),
+        Task("short-lora-intents", "Pythia, LoRA on intents, high rate", "write intents", PYTHIA, 0, 8, 1e-3,
+             is_lora=True, confirms=True, warmup=0.0, cpu_seconds=(0.15, 0.07)),
     )
 }  # fmt: skip
