@@ -107,6 +107,7 @@ for step in session.join().split(list(range(40)), epochs=1):
 def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monkeypatch):
     calls = []
     monkeypatch.setattr(job_timer, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or saved)
+    monkeypatch.setattr(job_timer, "estimate_from_quiet_steps", lambda *_: 2 * saved)  # the lower estimate counts
     for _, _, events in train_two(tmp_path, split_work=True):
         [summary] = [event for event in events if isinstance(event, JobSummary)]
         assert (summary.alone_seconds, summary.is_worth_it) == (saved, is_worth_it)
