@@ -2,19 +2,19 @@
 
 import json
 import math
-import pickle
 import re
 import zipfile
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
 import numpy as np
 
+from gradientmail_core.tools.compare.pickle_outline import PickledObject, read_outline
 from gradientmail_core.tools.compare.record import SavedFile, SavedTensor
 
 UNREADABLE: Final = (
@@ -24,7 +24,6 @@ UNREADABLE: Final = (
     TypeError,
     LookupError,
     AttributeError,
-    pickle.UnpicklingError,
     zipfile.BadZipFile,
 )
 """What reading raises for a file that is damaged, or has another format."""
@@ -59,43 +58,6 @@ class _View:
         )
 
 
-class _Placeholder:
-    """Stands for any object in a pickle, and only collects what that object would be given."""
-
-    parts: list[object]
-    entries: dict[object, object]
-
-    def __new__(cls, *arguments: object, **_: object) -> Self:
-        self = super().__new__(cls)
-        self.parts = [arguments]
-        self.entries = {}
-        return self
-
-    def __call__(self, *arguments: object) -> "_Placeholder":
-        return _Placeholder(*arguments)
-
-    def __setitem__(self, key: object, value: object) -> None:
-        self.entries[key] = value
-
-    def append(self, value: object) -> None:
-        """Keep an item of a list or a set, or the object's state."""
-        self.parts.append(value)
-
-    add = __setstate__ = append
-
-
-class _InertUnpickler(pickle.Unpickler):
-    """Reads a pickle without importing or calling anything that it names."""
-
-    def find_class(self, module: str, name: str) -> type:
-        """Return a placeholder's class with this name."""
-        return type(name, (_Placeholder,), {})
-
-    def persistent_load(self, description: object) -> object:
-        """Let a storage's description stand for it."""
-        return description
-
-
 def read_file(path: Path) -> SavedFile:
     """Return the checksums of a file's tensors if it is one of PyTorch or safetensors, or else that of its bytes."""
     status = path.stat()
@@ -128,13 +90,12 @@ def _read_archive(path: Path) -> Iterator[tuple[SavedTensor, bool]]:
     """Yield each tensor of a ``torch.save`` file, and whether each machine may have its own."""
     with zipfile.ZipFile(path) as archive:
         [pickle_name] = [name for name in archive.namelist() if name.endswith("/data.pkl")]
-        with archive.open(pickle_name) as file:
-            content = _InertUnpickler(file).load()
+        content = read_outline(archive.read(pickle_name))
         read_storage = lru_cache(1)(archive.read)  # all weights may be slices of one storage
         for name, value, is_in_optimizer in _walk(content):
             match value:
                 case (
-                    ("storage", type() as kind, str(key), _, int(count)),
+                    ("storage", str(kind), str(key), _, int(count)),
                     int(offset),
                     tuple(shape),
                     tuple(strides),
@@ -144,7 +105,7 @@ def _read_archive(path: Path) -> Iterator[tuple[SavedTensor, bool]]:
                     member = archive.getinfo(f"{pickle_name.removesuffix('.pkl')}/{key}")
                     # Most tensors are a whole storage, whose checksum the archive lists.
                     checksum = view.digest(read_storage(member.filename)) if view.is_part() else member.CRC
-                    may_differ = is_in_optimizer or _is_bookkeeping(view.shape, kind.__name__)
+                    may_differ = is_in_optimizer or _is_bookkeeping(view.shape, kind)
                     yield SavedTensor(name, view.shape, checksum), may_differ
 
 
@@ -159,14 +120,13 @@ def _walk(content: object) -> Iterator[tuple[str, object, bool]]:
         seen.add((id(value), is_in_optimizer))
         yield name, value, is_in_optimizer
 
-        children: Iterable[tuple[str, object]] = ()
-        if isinstance(value, dict):
-            is_in_optimizer |= {"state", "param_groups"} <= value.keys()  # the format of all PyTorch optimizers
-            children = ((f"{name}.{key}".lstrip("."), item) for key, item in value.items())
-        elif isinstance(value, _Placeholder):
-            children = ((name, item) for item in (*value.parts, value.entries))
-        elif isinstance(value, list | tuple | set | frozenset):
-            children = ((name, item) for item in value)
+        children: list[tuple[str, object]] = []
+        if isinstance(value, PickledObject):
+            is_in_optimizer |= {"state", "param_groups"} <= value.entries.keys()  # the format of all PyTorch optimizers
+            children = [(name, item) for item in value.parts]
+            children += [(f"{name}.{key}".lstrip("."), item) for key, item in value.entries.items()]
+        elif isinstance(value, tuple):
+            children = [(name, item) for item in value]
         pending += [(key, item, is_in_optimizer) for key, item in children]
 
 
