@@ -66,6 +66,7 @@ def loop_names(folder: Path) -> dict[str, Any]:
     rows: Any = torch.rand(80, 3)
     names["loader"] = torch.utils.data.DataLoader(rows, batch_size=4, shuffle=True)
     names["validate"] = lambda model: model(rows).square().mean().item()
+    names["upload"] = lambda model: None
     return {**names, "loss": lambda model, batch: model(batch).square().mean(), "train_step": lambda batch: None}
 
 

@@ -8,7 +8,7 @@ _FILLS_PARTS: Final = ("APPEND", "APPENDS", "ADDITEMS", "BUILD")
 _FILLS_ENTRIES: Final = ("SETITEM", "SETITEMS")
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(frozen=True, eq=False, slots=True)
 class PickledObject:
     """Stands for a list, a dictionary or any other object, and only collects what that would be given.
 
@@ -51,7 +51,7 @@ def _apply(name: str, argument: object, operands: list[Any]) -> object:
     if "TUPLE" in name:
         return tuple(operands)
     if name in _FILLS_PARTS:
-        operands[0].parts += operands[1:]
+        operands[0].parts.extend(operands[1:])
         return operands[0]
     if name in _FILLS_ENTRIES:
         operands[0].entries.update(zip(operands[1::2], operands[2::2], strict=True))
