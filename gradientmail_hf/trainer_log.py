@@ -1,13 +1,15 @@
 """Gives a ``Trainer`` the logs, the counts of tokens and operations, and the summary of its whole job."""
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_callback import ExportableState
 
+from gradientmail_core.adapters.torch.late_copies import LateCopy
 from gradientmail_core.job.log_history import Entry
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.tracker_runs import find_tracker_run
@@ -29,6 +31,19 @@ _TRL_TOKENS: Final = "TRL's tokens"
 
 Event = Callable[[dict[str, Any]], object]
 """Passes logs to the callbacks that the trainer's handler has at that moment."""
+
+
+class _UncountedStep(NamedTuple):
+    """A step whose amounts wait for the GPU, because reading them at once would hold up the next step.
+
+    Attributes:
+        amounts: What the step adds to the job's totals, as far as the host knows it.
+        late_amounts: The step's loss, and with several processes also their operations.
+    """
+
+    number: int
+    amounts: Mapping[str, float]
+    late_amounts: LateCopy
 
 
 class TrainerLog(SharedLog):
@@ -54,6 +69,7 @@ class TrainerLog(SharedLog):
         self._before_step: Mapping[str, float] = {}
         self._after_step: Mapping[str, float] = {}
         """The trainer's totals before and after this node's last step."""
+        self._uncounted: deque[_UncountedStep] = deque()
         self._last_log: Mapping[str, Value] = {}
         self._last_total_names: Mapping[str, str] = {}
         self._is_following = False
@@ -96,11 +112,21 @@ class TrainerLog(SharedLog):
         trainer = self._trainer
         self._after_step = self._read_counters()
         amounts = {name: total - self._before_step[name] for name, total in self._after_step.items()}
-        amounts[_LOSS] = float(loss)
+        late_amounts = torch.as_tensor(loss).float().reshape(1)
         if (processes := trainer.args.world_size) > 1:  # the trainer has added up only the tokens of all
-            own = torch.tensor([amounts[_LOSS] / processes, amounts[_FLOS]], device=trainer.args.device)
-            amounts[_LOSS], amounts[_FLOS] = trainer.accelerator.reduce(own, "sum").tolist()
-        self.count([self._step_number], amounts)
+            own_loss = late_amounts.to(trainer.args.device) / processes
+            own = torch.cat([own_loss, torch.full_like(own_loss, amounts[_FLOS])])
+            late_amounts = trainer.accelerator.reduce(own, "sum")
+        self._uncounted.append(_UncountedStep(self._step_number, amounts, LateCopy(late_amounts)))
+        self._count_steps()
+
+    def _count_steps(self, *, waits: bool = False) -> None:
+        """Add this node's steps to the job's totals, as far as the GPU has finished them. With ``waits``, add all."""
+        while self._uncounted and (waits or self._uncounted[0].late_amounts.has_arrived()):
+            number, amounts, late_amounts = self._uncounted.popleft()
+            if waits:
+                late_amounts.wait()
+            self.count([number], {**amounts, **dict(zip((_LOSS, _FLOS), late_amounts.values.tolist(), strict=False))})
 
     def _read_counters(self) -> dict[str, float]:
         """Return the numbers to which the trainer adds in each step, by the names of their totals."""
@@ -122,8 +148,14 @@ class TrainerLog(SharedLog):
         if _TRL_TOKENS in totals and hasattr(trainer, TRAINED_TOKENS):
             setattr(trainer, TRAINED_TOKENS, round(totals[_TRL_TOKENS]))
 
+    def hurry(self) -> None:
+        """After the node's last step, report the counts of all its steps."""
+        self._count_steps(waits=True)
+        super().hurry()
+
     def conclude(self, position: int, *, is_last: bool, is_end: bool) -> None:
         """Give the trainer the remaining entries, and the job's final counts for its last checkpoint."""
+        self._count_steps(waits=True)
         super().conclude(position, is_last=is_last, is_end=is_end)
         if not self.is_own(position):
             self._set_totals(position)

@@ -10,7 +10,7 @@ class LateCopy:
     """Copies a tensor to host memory. On CUDA the copy is asynchronous; on other devices it is made at once.
 
     Attributes:
-        values: The copy. Read it only after :meth:`has_arrived` has returned True.
+        values: The copy. Read it only after :meth:`wait`, or after :meth:`has_arrived` has returned True.
     """
 
     def __init__(self, tensor: Tensor) -> None:
@@ -25,6 +25,11 @@ class LateCopy:
     def has_arrived(self) -> bool:
         """Return whether the copy to host memory is complete, without waiting for it."""
         return self._event is None or self._event.query()  # type: ignore[no-untyped-call]
+
+    def wait(self) -> None:
+        """Wait until the copy to host memory is complete."""
+        if self._event is not None:
+            self._event.synchronize()
 
 
 class LateLosses:
