@@ -131,6 +131,8 @@ ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
     _make_cell("whole-constant", 8): ("cooldown", "overshoot", "overlap_limit"),
     _make_cell("encoder", 8, 1): ("delay_limit", "tolerance"),
     replace(_make_cell("encoder", 2, 10), rate=8e-4): ("waiting",),
+    _make_cell("scratch-cnn", 2, 0.3, 1200): ("rate_warm_up",),
+    _make_cell("short-lora-intents", 2, 1, 48): ("few_merges",),
     replace(_make_cell("encoder", 4, 1), method="unequal"): ("trials",),
 }
 """The rules to switch off in turn, by trial. Each is switched off in a job of the kind for which it exists."""

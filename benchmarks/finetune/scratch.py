@@ -10,6 +10,7 @@ from torch.nn import functional
 
 CHANNELS: Final = 16
 CLASSES: Final = 10
+LAST_PLACES: Final = 4 * 4  # of an image of 28 by 28 pixels, after three strides
 LETTERS: Final = 128
 CONTEXT: Final = 32
 WIDTH: Final = 64
@@ -56,26 +57,31 @@ class ResNet(nn.Module):
 
 
 class CNN(nn.Module):
-    """Classifies gray images, with three stages of ``depth`` convolutions with BatchNorm, and no shortcuts."""
+    """Classifies gray images, with three stages of ``depth`` convolutions with BatchNorm, and no shortcuts.
 
-    def __init__(self, depth: int) -> None:
+    Its head reads each channel's mean, or with ``is_flat`` all of its places. The latter bears only shorter steps.
+    """
+
+    def __init__(self, depth: int, *, is_flat: bool = False) -> None:
         super().__init__()
+        self.is_flat = is_flat
         self.stages = nn.Sequential()
         inputs = 1
         for outputs in (CHANNELS, 2 * CHANNELS, 4 * CHANNELS):
             for stride in (2, *[1] * (depth - 1)):
                 self.stages.extend([_make_convolution(inputs, outputs, 3, stride), nn.ReLU()])
                 inputs = outputs
-        self.head = nn.Linear(inputs, CLASSES)
+        self.head = nn.Linear(inputs * (LAST_PLACES if is_flat else 1), CLASSES)
 
     def forward(self, pixel_values: Tensor, labels: Tensor | None = None) -> Output:
-        logits = self.head(self.stages(pixel_values).mean((2, 3)))
+        hidden = self.stages(pixel_values)
+        logits = self.head(hidden.flatten(1) if self.is_flat else hidden.mean((2, 3)))
         return Output(logits, None if labels is None else functional.cross_entropy(logits, labels))
 
 
 CLASSIFIERS: Final[Mapping[str, Callable[[], nn.Module]]] = {
     "resnet": ResNet,
-    "cnn": partial(CNN, 1),
+    "cnn": partial(CNN, 1, is_flat=True),
     "deep cnn": partial(CNN, 2),
 }
 

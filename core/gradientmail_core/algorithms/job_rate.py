@@ -22,13 +22,14 @@ MERGE_MEMORY: Final = 0.85
 class Scaling(NamedTuple):
     """How a node adjusts its learning rate and momentum, because one of its steps stands for several steps of the job.
 
-    The default changes nothing. The last three fields repeat those of :class:`JobRules` as plain numbers, because rank
-    0 sends a scaling to the other ranks.
+    The default changes nothing. Three fields repeat those of :class:`JobRules` as plain numbers, because rank 0
+    sends a scaling to the other ranks.
 
     Attributes:
         stride: How many steps all nodes together train during one step of this node.
         nodes: The effective number of nodes: how many of equal speed the training nodes are worth.
         trend: How much successive merges point the same way, from -1 to 1. None until it is measured.
+        warm_up: The power to which the rate's factor is raised. It grows from 0 to 1 at the start of a job.
     """
 
     stride: int = 1
@@ -37,6 +38,7 @@ class Scaling(NamedTuple):
     rate_exponent: float = RULES.rate_exponent
     trend_doublings: float = RULES.trend_doublings
     max_stride: int = RULES.max_stride
+    warm_up: float = 1.0
 
     def with_rules(self, rules: JobRules) -> "Scaling":
         """Return a copy that has the ``rate_exponent``, ``trend_doublings`` and ``max_stride`` of ``rules``."""
@@ -70,12 +72,12 @@ class Scaling(NamedTuple):
         """Return the factor by which a node multiplies the script's learning rate.
 
         It is the square root of the number of nodes, raised by a positive trend and lowered by a negative one. It is
-        kept between 1 and the number of nodes, and then rounded to an eighth of a doubling.
+        kept between 1 and the number of nodes, reduced by the warm-up, and rounded to an eighth of a doubling.
         """
         max_doublings = math.log2(self.nodes)
         correction = self.trend_doublings * (self.trend or 0.0)
         doublings = min(max(self.rate_exponent * max_doublings + correction, 0.0), max_doublings)
-        return math.exp2(round(doublings * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
+        return math.exp2(round(self.warm_up * doublings * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
 
 
 UNSCALED: Final = Scaling()

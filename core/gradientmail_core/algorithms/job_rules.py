@@ -31,6 +31,11 @@ class JobRules:
     """The learning rate grows with the square root of the number of nodes, as for a larger batch with Adam."""
     trend_doublings: float = 6.0
     """The rate doubles for each 1/6 of trend. Eight nodes then reach eight times the rate in a steady descent."""
+    warms_up_rate: bool = True
+    """Whether the rate's factor grows from 1 during ``ramp_share`` of the job, unless most of the model is frozen.
+
+    A script's first steps are often as long as new weights bear. A CNN that began with longer ones never recovered.
+    """
     ignored_trend: float = 0.2
     """Warm-up, or a delay of two steps or more, causes this trend even if the rate is too high. So it is subtracted."""
     warm_up_share: float = 0.15
@@ -99,7 +104,7 @@ class JobRules:
     first_factor: float = 0.4
     """The limits on the nodes begin at this part of their values, because the model changes fastest at first."""
     ramp_share: float = 0.1
-    """The limits grow to their full values during this share of the job."""
+    """The limits, and the rate's factor, grow to their full values during this share of the job."""
     max_overlap: float = 0.11
     """The most that a delta's overlaps with all others may add up to.
 
@@ -120,6 +125,11 @@ class JobRules:
     """
     assumed_delay: float = 4.0
     """The delay until merges were measured. It is that of a whole model on a good connection."""
+    min_merges: float = 10
+    """If two nodes would finish a job within fewer merges, one trains alone.
+
+    With 6 to 8 merges, two ended as well as one machine does with 55 to 85 % of the steps, so they saved no time.
+    """
     tolerance: float = 1.15
     """A training node continues until there are too many by this factor: the delay varies, and grows with the nodes."""
     unmerged_share: float = 0.1
@@ -165,6 +175,7 @@ SAFE_NODES: Final = 2
 WITHOUT: Final[Mapping[str, JobRules]] = {
     "root_rate": JobRules(rate_exponent=0.0),
     "trend_rate": JobRules(trend_doublings=0.0),
+    "rate_warm_up": JobRules(warms_up_rate=False),
     "ignored_trend": JobRules(ignored_trend=0.0),
     "short_momentum": JobRules(max_stride=1),
     "independent_sum": JobRules(adds_independent=False),
@@ -182,6 +193,7 @@ WITHOUT: Final[Mapping[str, JobRules]] = {
     "overlap_limit": JobRules(max_overlap=math.inf, slow_overlap=math.inf),
     "tolerance": JobRules(tolerance=1.0),
     "waiting": JobRules(min_unmerged=math.inf),
+    "few_merges": JobRules(min_merges=0),
     "trials": JobRules(trial_steps=0),
     "merge_spacing": JobRules(spaces_merges=False),
 }

@@ -21,6 +21,7 @@ from gradientmail_core.diloco.learner.counters import count_merged_tokens
 from gradientmail_core.diloco.learner.learner import Learner
 from gradientmail_core.diloco.learner.messages import LearnerLink, LoadedCommit, Message, Snapshot
 from gradientmail_core.diloco.ledger.job_ledger import CommittedSteps, read_merged_steps
+from gradientmail_core.diloco.rounds.merge_cost import Pace
 from gradientmail_core.diloco.rounds.merge_queue import MergeQueue
 from gradientmail_core.diloco.saved_counters import (
     NodeCheckpoint,
@@ -508,8 +509,12 @@ class Node(NodeBase[Learner]):
         The result's ``claims`` reserve steps of the job for this node.
         """
         assert self._run is not None, "join comes first"
+        pair = Pace(self._host, self._run, nodes=2)
         merges = CommittedSteps(
-            self._run, self.run_view, lambda: [fragment.state.latest for fragment in self.fragments]
+            self._run,
+            self.run_view,
+            lambda: [fragment.state.latest for fragment in self.fragments],
+            lambda: pair.estimate_merge_seconds(will_measure=bool(self._base and self._base.parts_left)),
         )
         self._claims = JobClaims(self._run, self.run_view, merges, self._heartbeats.list_nodes, self._start_task)
         return JobPace(self._run, self._host, self._claims, merges, self.run_view.nodes)

@@ -17,7 +17,11 @@ from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 
 MIN_TRAINING: Final = 2
-"""Only merges of several nodes measure the delay. If two are too many, the second one waits for a part of the time."""
+"""Only merges of several nodes measure the delay, so no measurement makes the second node rest. It waits instead."""
+QUICK_MERGE_SECONDS: Final = 3.0
+"""With quicker merges, a job that has too few of them ends within a minute. It tries out a setup, so it is shared."""
+ASSUMED_STEP_SECONDS: Final = 1.0
+"""The time of a step until a node has made one. Few steps of a fine-tune on a GPU are much quicker."""
 LATER_GROWTH: Final = 2.0
 """The overlap falls to about half after a job's first third, so nodes that rest because of it may train again."""
 CLEARLY_FASTER: Final = 1.5
@@ -48,6 +52,16 @@ def count_paying_nodes(carried: float, rules: JobRules = RULES) -> int:
     A second machine that would wait for most of the time isn't worth it.
     """
     return max(int(carried), MIN_TRAINING) if carried >= 1 + rules.unknown_share / rules.unmerged_share else 1
+
+
+def has_too_few_merges(seconds_alone: float, merge_seconds: float, rules: JobRules = RULES) -> bool:
+    """Return whether two nodes would finish a job after too few merges for a good model, so that one has to train it.
+
+    Args:
+        seconds_alone: How long the job takes one node.
+        merge_seconds: The time from one merge of two nodes to the next.
+    """
+    return merge_seconds >= QUICK_MERGE_SECONDS and seconds_alone / 2 < rules.min_merges * merge_seconds
 
 
 def compute_unmerged_limit(steps: int, others: int, rules: JobRules = RULES) -> float:
@@ -93,6 +107,7 @@ class Capacity:
         measures: The statistics of the last merges.
         own: This node's steps, speed and state.
         others: The same for the other working nodes, including resting ones.
+        merge_seconds: The least time between two merges that this node's connection and processor allow.
     """
 
     steps: int
@@ -101,6 +116,7 @@ class Capacity:
     own: Holder
     others: Sequence[Holder]
     rules: JobRules = RULES
+    merge_seconds: float = 0.0
 
     @property
     def progress(self) -> float:
@@ -134,8 +150,25 @@ class Capacity:
         return [holder for holder in self.others if not holder.is_resting]
 
     @property
+    def step_seconds(self) -> float:
+        """The time of a step on the fastest node, among this one and those that train; 0 if none has made a step."""
+        return min((holder.step_seconds for holder in (self.own, *self.training) if holder.step_seconds), default=0.0)
+
+    @property
+    def is_for_one_node(self) -> bool:
+        """Whether the job is too short for this node's merges, so that it can't train beside another one.
+
+        The harm is done before any merge has measured the delay, so this goes by an estimate.
+        """
+        seconds_alone = self.steps * (self.step_seconds or ASSUMED_STEP_SECONDS)
+        tolerance = 1.0 if self.own.is_resting else self.rules.tolerance
+        return has_too_few_merges(tolerance * seconds_alone, self.merge_seconds, self.rules)
+
+    @property
     def has_place(self) -> bool:
         """Whether this node ranks among the nodes that may train. If not, it should rest."""
+        if self.is_for_one_node:
+            return not any(is_ahead(other, self.own) for other in self.training)
         carried = self._count_carried()
         if self.own.is_resting:
             rivals = self.others
@@ -191,6 +224,8 @@ class Capacity:
         Args:
             trained: How many steps this node has trained so far.
         """
+        if self.is_for_one_node:  # even a few steps harm such a short job
+            return False
         rules = self.rules
         spare = self.find_spare_nodes() if trained < rules.trial_steps and self.measures.delay else ()
         spacing = max(rules.trial_spacing, rules.trial_steps / (rules.unknown_share * self.steps))
@@ -204,5 +239,5 @@ class Capacity:
         measured_later = LATER_GROWTH * self._count_carried() if is_past_warm_up else math.inf
         carried = count_carried_nodes(self.steps, self.delay, 1.0, measured_later, self.rules)
         tolerated = min(sum(not holder.is_resting for holder in holders), int(self.rules.tolerance * carried))
-        needed = max(count_paying_nodes(carried, self.rules), tolerated)
+        needed = 1 if self.is_for_one_node else max(count_paying_nodes(carried, self.rules), tolerated)
         return tuple(sorted(holder.node for holder in ranked[needed:]))

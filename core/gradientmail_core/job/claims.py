@@ -347,7 +347,8 @@ class JobClaims:
         others = self.others.find_working(assignment)
         free = len(assignment.free) + len(self.others.find_overdue(assignment))
         measures = self._merges.find_measures()
-        return Capacity(assignment.job.steps, free, measures, own, others, self._host.rules)
+        merge_seconds = self._merges.estimate_merge_seconds()
+        return Capacity(assignment.job.steps, free, measures, own, others, self._host.rules, merge_seconds)
 
     async def refresh(self, seconds: float) -> None:
         """Wait for any running claim, and read the newest assignment unless the last read is under ``seconds`` old."""

@@ -50,6 +50,10 @@ class Merges(Protocol):
         """Return the statistics of the last merges, such as their delay and how much the nodes' updates overlap."""
         ...
 
+    def estimate_merge_seconds(self) -> float:
+        """Return the least time between two merges of two nodes that this node's connection and processor allow."""
+        ...
+
     def count_seconds_until_step(self) -> float:
         """Return the seconds until the other nodes begin their next step, if they keep in step; otherwise 0."""
         ...

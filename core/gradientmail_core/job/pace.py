@@ -98,7 +98,9 @@ class JobPace:
         if self.claims.may_rest:  # nodes that wait for a part of the time count for less
             unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
             nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged, rules))
-        return Scaling(stride, nodes, capacity.find_trusted_trend()).with_rules(rules)
+        warms_up = rules.warms_up_rate and not self._run.has_frozen_base  # an adapter begins at zero, and has far to go
+        warm_up = min(capacity.progress / rules.ramp_share, 1.0) if warms_up else 1.0
+        return Scaling(stride, nodes, capacity.find_trusted_trend(), warm_up=warm_up).with_rules(rules)
 
     def _choose_read_interval(self, capacity: Capacity) -> float:
         """Return the seconds between a resting node's reads of the assignment, from the speed of the training nodes."""
@@ -111,7 +113,10 @@ class JobPace:
 
         The advice waits until the other nodes have shown that they are up.
         """
-        if not capacity.measures.delay or capacity.is_ending:
+        delay = capacity.measures.delay
+        if capacity.is_for_one_node and capacity.step_seconds:
+            delay = capacity.merge_seconds / capacity.step_seconds
+        if not delay or capacity.is_ending:
             return
         holders = (capacity.own, *capacity.others)
         spare = capacity.find_spare_nodes()
@@ -126,9 +131,7 @@ class JobPace:
             self._reported_spare = spare
             self._most_spare = max(len(spare), self._most_spare)
             self._awaited_heartbeats = None
-            self._host.emit(
-                TooManyNodes(len(nodes), spare, capacity.steps, capacity.delay, not self.claims.may_rest, needed)
-            )
+            self._host.emit(TooManyNodes(len(nodes), spare, capacity.steps, delay, not self.claims.may_rest, needed))
 
     def _report_unneeded(self, capacity: Capacity) -> None:
         """Emit ``NodeUnneeded`` once this node has been resting and spare for a whole lease, so that it may leave.

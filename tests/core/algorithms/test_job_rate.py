@@ -26,6 +26,10 @@ def test_noise_has_the_predicted_cosine(momentum, steps, rounding):
     assert np.mean(cosines[30:]) == pytest.approx(compute_noise_cosine(momentum, steps, rounding=rounding), abs=0.01)
 
 
+def test_factor_warms_up():
+    assert [Scaling(16, 16, warm_up=share).choose_rate_factor() for share in (0, 0.5, 1)] == [1, 2, 4]
+
+
 def test_trend_corrects_few_nodes_as_much_as_eight():
     factors = [Scaling(nodes, nodes, 1 / 12).choose_rate_factor() for nodes in (1, 2, 8)]
     assert factors == [1, 2, 4]

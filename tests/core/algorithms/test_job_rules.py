@@ -60,13 +60,15 @@ def train_alone(rate):
 
 
 @cache
-def train_shared(rate, rules=RULES, nodes=NODES, latency=0.03, steps=STEPS, **settings):
+def train_shared(rate, rules=RULES, nodes=NODES, latency=0.03, steps=STEPS, parameters=0, **settings):
     """Return the merged model, and the scalings in the middle of the job."""
     models = [Quadratic(rate, steps) for _ in range(nodes)]
 
     async def train(loop):
         cluster = Cluster(loop, steps, DiLoCo(overlap_steps=None, compression=None, **settings))
         options = {"min_nodes": nodes, "rules": rules, "rest_seconds": 0.5}
+        if parameters:
+            options |= {"scale": parameters / models[0].schema.elements, "trains_on_cpu": True}
         started = [
             cluster.start(f"node-{number}", model=model, on_job_step=model.steps.append, **options)
             for number, model in enumerate(models)
@@ -104,6 +106,7 @@ def test_switching_a_rule_off_changes_the_model(rule):
         "overlap_limit": {"rate": HIGH_RATE, "steps": 400, "nodes": 6},
         "tolerance": {"rate": 0.1, "steps": 240, "nodes": 6},
         "waiting": {"latency": 3.0},
+        "few_merges": {"nodes": 2, "parameters": 60e6},
         "merge_spacing": {"steps": 440, "nodes": 2},
     }.get(rule, {})
     job = {"rate": LOW_RATE, "steps": 40, "nodes": 3} | job

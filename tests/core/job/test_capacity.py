@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 
 from gradientmail_core.job.capacity import Capacity
@@ -33,3 +35,26 @@ def test_trials_of_a_short_job_are_far_apart():
 )
 def test_with_slow_merges_only_the_overlap_counts_and_most_at_first(free, trend, overlap, trains):
     assert Capacity(800, free, JobMeasures(3.0, 2.5, trend, overlap), HOLDERS[3], HOLDERS[:3]).has_place == trains
+
+
+def view_beside_one(steps, merge_seconds, own_seconds=0.0, other_seconds=1.0, since=None):
+    own = replace(HOLDERS[1], step_seconds=own_seconds, since=since)
+    other = replace(HOLDERS[0], step_seconds=other_seconds)
+    return Capacity(steps, steps - 10, JobMeasures(), own, [other], merge_seconds=merge_seconds)
+
+
+@pytest.mark.parametrize(
+    ("view", "trains"),
+    [
+        pytest.param(view_beside_one(120, 10.0), False, id="six merges"),
+        pytest.param(view_beside_one(200, 10.0), True, id="ten merges"),
+        pytest.param(view_beside_one(120, 10.0, other_seconds=2.0), True, id="longer steps"),
+        pytest.param(view_beside_one(120, 10.0, other_seconds=0.0), False, id="no step yet"),
+        pytest.param(view_beside_one(190, 10.0, 1.0, since=1), True, id="it trains, and they are nearly enough"),
+        pytest.param(view_beside_one(120, 10.0, 0.5), True, id="it is clearly faster"),
+        pytest.param(view_beside_one(20, 2.0), True, id="a job of seconds"),
+    ],
+)
+def test_second_node_rests_if_merges_are_too_few(view, trains):
+    assert view.has_place == trains
+    assert trains or (view.find_spare_nodes() == ("b",) and not view.needs_trial(0))

@@ -6,7 +6,8 @@ from gradientmail_core import DiLoCo
 from gradientmail_core.events import NodeUnneeded, TooManyNodes
 from gradientmail_core.job.capacity import count_carried_nodes
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.tools.sim.node import wait_until_done
+from gradientmail_core.protocol.upload_compression import PayloadUploader
+from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from gradientmail_core.tools.sim.store import NetworkConditions
 from tests.core.diloco.jobs import Cluster
 
@@ -141,3 +142,60 @@ async def test_advice_is_withdrawn_after_a_crash(loop):
     for node in nodes.values():
         last = [event for _, event in node.events if isinstance(event, TooManyNodes)][-1]
         assert str(last) == f"keep {spare}, which the job needs after all"
+
+
+def start_pair(cluster, limit, step_seconds=1.0):
+    """Start two nodes with 60 million parameters, which their processors or links let merge about every 10 s."""
+    scale = 60e6 / ToyModel().schema.elements
+    options = {"min_nodes": 2, "rest_seconds": 0.5, "scale": scale, "trains_on_cpu": limit == "processor"}
+    speed = 3e6 if limit == "link" else 1e9
+    uploaders = {name: PayloadUploader(speed, is_measured=True) for name in "ab"}
+    return [cluster.start(name, step_seconds, uploader=uploader, **options) for name, uploader in uploaders.items()]
+
+
+@pytest.mark.parametrize("limit", ["link", "processor"])
+async def test_second_node_rests_and_says_so_if_the_job_has_few_merges(loop, limit):
+    cluster = Cluster(loop, 120)
+    nodes = start_pair(cluster, limit)
+    await wait_until_done(nodes)
+
+    resting = min("ab", key=cluster.count)
+    assert cluster.steps == list(range(120)) and cluster.count(resting) == 1
+    assert {step.scaling.choose_rate_factor() for _, step in cluster.trained} == {1}
+    for node in nodes:
+        text = str(find_verdict(node)[1])
+        assert "only 1 of the 2 machines pays" in text and f"give back {resting}" in text
+
+
+@pytest.mark.parametrize(("steps", "prefer"), [(400, "quality"), (120, "speed")])
+async def test_both_train_if_the_job_is_longer_or_speed_is_preferred(loop, steps, prefer):
+    cluster = Cluster(loop, steps, DiLoCo(prefer=prefer))
+    await wait_until_done(start_pair(cluster, "processor"))
+
+    assert min(map(cluster.count, "ab")) > 0.4 * steps
+
+
+async def test_second_node_waits_for_one_step_to_learn_that_a_job_is_long_enough(loop):
+    cluster = Cluster(loop, 150)
+    await wait_until_done(start_pair(cluster, "processor", step_seconds=10.0))
+
+    assert len({name for name, _ in cluster.trained[:3]}) == 2
+
+
+async def test_resting_node_finishes_a_job_with_few_merges_after_a_crash(loop):
+    cluster = Cluster(loop, 120)
+    nodes = dict(zip("ab", start_pair(cluster, "processor"), strict=True))
+    while len(cluster.trained) < 30:
+        await asyncio.sleep(1)
+    await nodes.pop(max(nodes, key=cluster.count)).kill()
+    await wait_until_done(nodes.values())
+
+    assert set(cluster.steps) == set(range(120))
+
+
+async def test_rate_of_a_whole_model_warms_up_in_the_first_tenth(loop):
+    cluster = Cluster(loop, 400)
+    await wait_until_done(start(cluster, [4.0, 4.0], latency=0.03).values())
+
+    shares = [step.scaling.warm_up for _, step in cluster.trained]
+    assert shares[0] < 0.1 and 0.3 < shares[20] < 0.7 and set(shares[55:]) == {1}

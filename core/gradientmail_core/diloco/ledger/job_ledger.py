@@ -180,9 +180,17 @@ class CommittedSteps:
 
     Args:
         get_commits: Returns each fragment's latest commit.
+        estimate_merge_seconds: As in :class:`Merges`.
     """
 
-    def __init__(self, run: Run, run_view: RunView, get_commits: Callable[[], Sequence[LatestCommit]]) -> None:
+    def __init__(
+        self,
+        run: Run,
+        run_view: RunView,
+        get_commits: Callable[[], Sequence[LatestCommit]],
+        estimate_merge_seconds: Callable[[], float],
+    ) -> None:
+        self.estimate_merge_seconds = estimate_merge_seconds
         self._run = run
         self._run_view = run_view
         self._get_commits = get_commits

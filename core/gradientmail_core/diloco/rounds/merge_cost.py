@@ -1,7 +1,9 @@
 """Estimates what a merge costs in bytes, seconds and dollars, and chooses the deltas' number format from that."""
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from typing import Final
 
 from gradientmail_core.algorithms import default_codec, job_rhythm
 from gradientmail_core.algorithms.default_codec import (
@@ -14,6 +16,7 @@ from gradientmail_core.algorithms.default_codec import (
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, MAX_CHANGES
 from gradientmail_core.algorithms.max_cost import RESERVE, compute_affordable_interval
+from gradientmail_core.algorithms.merge_interval import count_busy_seconds
 from gradientmail_core.diloco.ledger.job_ledger import read_merged_steps
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Host, Run
@@ -27,6 +30,10 @@ READS_PER_ROUND, AGGREGATOR_WRITES = 12, 8
 
 Most reads of a node ask for an object that isn't there yet.
 """
+SLOW_BYTES_PER_SECOND: Final = 1.25e6
+"""10 Mbit/s, a slow upload at home."""
+CPU_MERGE_SECONDS: Final = 20e-9
+"""A node's work for each parameter of a merge, beside a training on its CPU. On an idle core, it is about 12 ns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,14 @@ class MergeCost:
         up = self._commit_bytes * own_share + self._delta_bytes * (1 - own_share)
         down = self._delta_bytes * (self.nodes - 1) * own_share + self._commit_bytes * (1 - own_share)
         return max(up, down)
+
+    def estimate_seconds(self, bytes_per_second: float, *, trains_on_cpu: bool) -> float:
+        """Return the least time between two merges: for the deltas to go up and the result to come down, in turn.
+
+        Beside a GPU, the processor's part is small. A training on the CPU leaves it so little time that it counts.
+        """
+        work_seconds = CPU_MERGE_SECONDS * self.parameters if trains_on_cpu else 0.0
+        return max(2 * self.link_bytes / bytes_per_second, count_busy_seconds(0.0, work_seconds, spares_processor=True))
 
     def count_dollars(self, prices: Prices) -> float:
         """Return the average price of one merge for each node: the store's requests and traffic, and its provider's."""
@@ -190,6 +205,17 @@ class Pace:
     def find_transfer_seconds(self, delta_codec: str) -> float:
         """Return for how many seconds a merge of the whole model occupies this node's connection."""
         return self.find_cost(delta_codec).link_bytes / self.bytes_per_second
+
+    def estimate_merge_seconds(self, *, will_measure: bool) -> float:
+        """Return the least time between two merges that this node's connection and processor allow.
+
+        A connection that isn't measured counts as fast, because a node that rests might never measure it.
+
+        Args:
+            will_measure: Whether an upload is about to measure it. It then counts as slow until that ends.
+        """
+        speed = self.host.uploader.measured_speed or (SLOW_BYTES_PER_SECOND if will_measure else math.inf)
+        return self.find_cost(FORMATS[0]).estimate_seconds(speed, trains_on_cpu=self.host.trains_on_cpu)
 
     def find_affordable_interval(self, delta_codec: str) -> float:
         """Return how many seconds must pass between two merges to stay within the budget; 0 without a budget."""

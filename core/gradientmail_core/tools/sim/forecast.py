@@ -437,13 +437,24 @@ class _Pace:
         return nodes
 
     def count_paying(self) -> int:
-        """Return how many machines are worth having: all that can train, or 1 if a second would mostly wait."""
+        """Return how many machines are worth having: all that can train, or 1 if a second would rest or wait."""
         nodes = self.count_training()
-        return nodes if capacity.count_paying_nodes(self._count_carried(nodes, 1.0)) > 1 else 1
+        is_second_busy = capacity.count_paying_nodes(self._count_carried(nodes, 1.0)) > 1
+        return nodes if is_second_busy and not self._is_for_one_node else 1
+
+    @property
+    def _is_for_one_node(self) -> bool:
+        """Whether the job has too few merges for a second node, by the estimate that its nodes will make."""
+        request = self.request
+        cost = MergeCost(self.settings, request.parameters, 2, FORMATS[0])
+        merge_seconds = cost.estimate_seconds(request.bandwidth, trains_on_cpu=request.trains_on_cpu)
+        return capacity.has_too_few_merges(request.steps * request.step_seconds, merge_seconds)
 
     def count_own_steps(self) -> float:
         """Return how many of the job's steps a node trains if it never rests, which determines the job's duration."""
         steps = self.request.steps
+        if self._is_for_one_node:
+            return steps
         training_counts = (self.count_training((part + 0.5) / JOB_PARTS) for part in range(JOB_PARTS))
         busy_counts = (
             capacity.count_busy_nodes(steps, nodes, 2 * self._find_delay(nodes)) for nodes in training_counts
