@@ -151,7 +151,8 @@ class SnapshotCollector:
             return without_outliers(collected, latest.version + 1, latest.estimates, self.parameter_norm)
         joining = (node for node in nodes.present_nodes() if nodes.known.heartbeats[node].state == "j")
         trainers = {*nodes.live_trainers(), *joining}
-        collected = refuse_unusual(collected, latest.checks, self._state.layout, trainers, latest.version + 1)
+        witnesses = trainers - self._run_view.resting_nodes.keys()  # a resting node may never confirm an update
+        collected = refuse_unusual(collected, latest.checks, self._state.layout, witnesses, latest.version + 1)
         return judge_failures(collected, read_merged_steps(latest), trainers)
 
     def _update_quorum(self, now: float) -> None:

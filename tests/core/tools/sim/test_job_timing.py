@@ -38,7 +38,7 @@ def test_slow_connection_adds_joining_and_leaving():
 
 def test_machines_that_stay_upload_no_optimizer_state():
     """It has 8 bytes for each parameter. The initial model has 4, and a merge about half a byte."""
-    timing = time_steps(1e6)
+    timing = time_steps(1e6, prefer="speed")  # otherwise, one of them would rest on this link
     assert timing.traffic.bytes_up < (4.5 + timing.merges) * 20e6
 
 
