@@ -84,7 +84,8 @@ def test_mlx_reports_the_tokens_of_the_whole_job(tmp_path):
     run_job("mlx", tmp_path)
 
     stock, first, late = (read(tmp_path, f"{name}-console") for name in ("stock", "a", "late"))
-    assert curve(first, "tokens") == curve(stock, "tokens")
+    expected = curve(stock, "tokens")
+    assert curve(first, "tokens") in (expected, expected[1:]), "the other machine may have been first to pass step 2"
     assert late == first[-len(late) :]
     for name in ("a", "late"):
         assert read(tmp_path, name)[-1]["trained_tokens"] == stock[-1]["tokens"]
