@@ -15,6 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeAlias
 
+from benchmarks.by_the_clock import rows as clock_rows
+from benchmarks.by_the_clock import tables as clock_tables
 from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, read_rows
 from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
 from benchmarks.peers.pretraining import rows as peer_rows
@@ -140,6 +142,10 @@ def render(name: str) -> str:
     """Return the Markdown that belongs in the placeholder ``<!-- figures: name -->``, from the stored results."""
     if name in FINETUNE_TABLES:
         return FINETUNE_TABLES[name](read_rows(ABLATION_ROWS if name == "finetune_ablation" else ROWS))
+    if name == "by_the_clock":
+        return clock_tables.format_report(clock_rows.read_rows()) + "\n"
+    if name == "by_the_clock_summary":
+        return clock_tables.format_summary(clock_rows.read_rows()) + "\n"
     if name == "peer":
         return peer_rows.format_table(peer_rows.read_rows())
     if name == "gossip":
@@ -155,7 +161,8 @@ def fill_placeholders(text: str) -> str:
 
 def list_documents() -> list[Path]:
     """The documents that may contain results."""
-    return [ROOT / "README.md", ROOT / "benchmarks" / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    benchmarks = [ROOT / "benchmarks" / "README.md", ROOT / "benchmarks" / "by_the_clock" / "README.md"]
+    return [ROOT / "README.md", *benchmarks, *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -28,12 +28,32 @@ def format_report(rows: Rows) -> str:
     return "\n\n".join([*parts, f"Measured at {', '.join(sources)}."]) if rows else "There are no rows yet."
 
 
+def format_summary(rows: Rows) -> str:
+    """Return a line for each comparison: GradientMail, plain DDP, and the fastest peer whose model is as good."""
+    lines = []
+    for comparison in list_comparisons(rows):
+        ddp = next((entry for entry in comparison.entries if entry.method.name == "ddp"), None)
+        best = comparison.best_peer
+        figures = map(_format_plainly, (comparison.ours, ddp, best))
+        job = WORKLOADS[comparison.workload].title
+        lines.append([job, *_name(comparison), *figures, best.method.title if best else ""])
+    return _format_table(["job", "machines", "link", "GradientMail", "DDP", "best peer", "which is"], lines)
+
+
 def format_entry(entry: Entry | None) -> str:
     if entry is None:
         return ""
     figure = f"{entry.times_as_fast:.2f}"
     judged = {True: figure, False: f"~~{figure}~~", None: f"{figure}?"}[entry.is_as_good]
     return f"{judged}†" if entry.result.added_seconds else judged
+
+
+def _format_plainly(entry: Entry | None) -> str:
+    """Return an entry's figure with its verdict in words, for a table that has no legend."""
+    if entry is None:
+        return ""
+    verdict = {True: "", False: ", **worse model**", None: ", not judged"}[entry.is_as_good]
+    return f"{entry.times_as_fast:.2f}{verdict}"
 
 
 def _format_lost(comparisons: Sequence[Comparison]) -> str:

@@ -20,7 +20,7 @@ from benchmarks.by_the_clock.script.methods import METHODS
 from benchmarks.by_the_clock.script.settings import BATCH, MICRO_BATCH, list_micro_batches
 from benchmarks.by_the_clock.script.sleeping_job import SleepingJob, make_adapter, make_whole_model
 from benchmarks.by_the_clock.script.traffic import count_words
-from benchmarks.by_the_clock.tables import format_report
+from benchmarks.by_the_clock.tables import format_report, format_summary
 from gradientmail_core.job.verdict import Verdict
 from tests.core.hosts.lab import can_isolate
 
@@ -134,6 +134,11 @@ def test_report_shows_lost_rows_and_marks_its_figures():
     assert "| two | 100 Mbit/s | 1.50 | 1.60?† | DDP |" in report
     assert "| two | 100 Mbit/s | 1.50 | 1.60?† | ~~2.00~~† |" in report
     assert "| DDP, fp16 | ~~1.200, 50.0%~~ |" in report
+
+
+def test_summary_says_in_words_that_a_model_is_worse():
+    summary = format_summary(make_rows(ours=(300, 1.2), ddp=(600, 1.0), fp16=(400, 1.0)))
+    assert "| 100 Mbit/s | 2.00, **worse model** | 1.00 | 1.50 | DDP, fp16 |" in summary
 
 
 def test_finished_rows_are_skipped(tmp_path):
