@@ -39,6 +39,7 @@ from gradientmail_core.mailbox.base import (
     SupportsNotices,
     check_size,
 )
+from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.invitations_and_keys import (
     SIGNATURE_BYTES,
     Invitation,
@@ -340,14 +341,15 @@ class ProtectedMailbox(MailboxWrapper):
     def _report_unsigned_name(self, keys: Keyring, name: str) -> None:
         """Report a listed object whose name isn't validly signed, or report its writer if that was expelled.
 
-        Objects in the folders of later stages aren't reported, because those runs have other keys.
+        Objects in the folders of later stages aren't reported, because those runs have other keys. Neither are the
+        objects with which a launcher briefly tests the store, without the run's keys.
         """
         owner = self._contents.owned.match(name)
         member = member_of(owner[1]) if owner is not None else ""
         was_expelled = member in self._member_numbers and self._member_numbers[member] % 2 == 0
         if was_expelled:
             self._report(member, "it was expelled from this run", "Withdraw its access to the mailbox")
-        elif not name.startswith(STAGES):
+        elif not name.startswith((STAGES, PROBE_PREFIX)):
             remedy = "Set the secret on all your machines, and let nobody else write to the mailbox"
             if self._has_shared_tag(keys, name):  # just invited, or it wrote this before an earlier expulsion
                 remedy = ""

@@ -5,6 +5,7 @@ import pytest
 from gradientmail_core.errors import ConfigurationError, MailboxUnavailable, RunMismatch
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.mailbox import CreateOutcome, MemoryMailbox
+from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.protected import COPIES, PROTECTION, Contents, ProtectedMailbox
 from gradientmail_core.utils.clock import SystemClock
 
@@ -70,6 +71,13 @@ async def test_objects_without_the_secret_do_not_exist(store: Store) -> None:
     assert await mailbox.get("live/b") is None
     assert [event.key for event in store.reports] == ["live/a.0123456789abcdef", "live/b"], "each once"
     assert "not signed" in str(store.reports[0])
+
+
+async def test_probe_of_a_launcher_is_ignored_without_a_warning(store: Store) -> None:
+    mailbox = store.open()
+    await mailbox.put("live/a", b"mine")
+    await store.raw.put(make_probe_key(), b"")
+    assert await keys(mailbox) == ["live/a"] and store.reports == []
 
 
 async def test_altered_object_does_not_exist(store: Store) -> None:
