@@ -29,7 +29,7 @@ from tests.core.mailbox.servers import MEMORY, WEED, AzureServer, S3Server, azur
 from tests.sweeps import mark_other_cases
 from tests.unfused_mlx import stop_fusing
 
-pytest_plugins = ["tests.durations", "tests.forked_workers"]
+pytest_plugins = ["tests.durations", "tests.forked_workers", "tests.watchdog"]
 
 ROOM_BYTES = 8 << 30  # the folders of all tests need a small part of this
 SOAK_SECONDS = 1800  # only ends a hang: the longest soak test takes about 500 s on two slow, busy cores

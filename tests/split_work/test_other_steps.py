@@ -1,8 +1,8 @@
 """A loop that asks ``is_mine`` sees every step of the job, and trains only its own."""
 
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from multiprocessing.pool import ThreadPool
 
 import pytest
 import torch
@@ -19,8 +19,9 @@ from tests.split_work.test_loop_lines import Machine
 
 def run_pair(folder, loop, *arguments):
     machines = [Machine(folder, disk, min_nodes=2) for disk in "ab"]
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda machine: machine.run(loop, *arguments), machines))
+    with ThreadPool(2) as pool:  # if one fails before it joins, the other waits for good, so nobody waits for that one
+        list(pool.imap_unordered(lambda machine: machine.run(loop, *arguments), machines))
+    return machines
 
 
 def accumulating(machine, batches, accumulate):

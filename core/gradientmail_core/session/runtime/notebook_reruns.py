@@ -5,6 +5,7 @@ Two sessions on one model would both count its steps and write their merges into
 
 import gc
 import logging
+import threading
 import weakref
 from collections.abc import Callable
 from typing import Protocol
@@ -27,6 +28,8 @@ class _Closable(Protocol):
 
 _modules: "weakref.WeakKeyDictionary[_Closable, weakref.ref[object]]" = weakref.WeakKeyDictionary()
 """The model of each session."""
+_MODULES_LOCK = threading.Lock()
+"""Sessions may join on several threads, and a weak dictionary mustn't grow while it is listed."""
 _optimizers: "weakref.WeakKeyDictionary[_Closable, weakref.ref[object]]" = weakref.WeakKeyDictionary()
 """The optimizer of each session that has attached one."""
 _finished: "dict[str, tuple[weakref.ref[object], frozenset[str]]]" = {}
@@ -78,19 +81,28 @@ def replace_earlier_sessions(session: _Closable, adapter: object, agree: Callabl
     module = find_module(adapter)
     if module is None:
         return
-    earlier = [(other, reference()) for other, reference in list(_modules.items()) if other.is_joined]
+    with _MODULES_LOCK:
+        known = list(_modules.items())
+    earlier = [(other, reference()) for other, reference in known if other.is_joined]
     if any(other in _optimizers for other, _ in earlier):
         gc.collect()  # an optimizer and its scheduler refer to each other
     for other, other_module in earlier:
         is_replaced = other_module is module or (other in _optimizers and _optimizers[other]() is None)
         if other._process_count > 1:
             is_replaced = session._process_count > 1 and agree(is_replaced)
-        if is_replaced:
+        if is_replaced and _forget(other):
             logger.warning("Closing an earlier session that was still open, because a new one replaces it.")
             try:
                 other.close()
             except GradientMailError as error:
                 logger.warning("The earlier session has failed: %s", error.cause)
-            for run in [run for run, (finished, _) in _finished.items() if finished() is other_module]:
+            for run in [run for run, (finished, _) in _finished.copy().items() if finished() is other_module]:
                 del _finished[run]  # the training goes on, so the other nodes don't begin again
-    _modules[session] = weakref.ref(module)
+    with _MODULES_LOCK:
+        _modules[session] = weakref.ref(module)
+
+
+def _forget(session: _Closable) -> bool:
+    """Remove a session from the known ones. Return False if another thread has done so, and therefore closes it."""
+    with _MODULES_LOCK:
+        return _modules.pop(session, None) is not None

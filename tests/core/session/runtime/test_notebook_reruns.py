@@ -1,8 +1,13 @@
 """A notebook cell that runs twice leaves one session."""
 
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
 import torch
 
 from gradientmail_core import Session
+from gradientmail_core.session.runtime.notebook_reruns import replace_earlier_sessions
 
 
 def run_cell(folder, model, optimizer):
@@ -35,3 +40,23 @@ def test_session_of_another_model_ends_only_without_its_optimizer(tmp_path):
     assert (first.has_ended, second.has_ended) == (False, True)
     first.close()
     third.close()
+
+
+def test_sessions_may_join_on_two_threads_at_once():
+    adapter = SimpleNamespace(root=torch.nn.Linear(1, 1))
+
+    class Unjoined:
+        is_joined = False
+
+    def join(session):
+        replace_earlier_sessions(session, adapter)
+        return session
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(2) as threads:
+            sessions = [Unjoined() for _ in range(800)]
+            assert list(threads.map(join, sessions)) == sessions
+    finally:
+        sys.setswitchinterval(interval)
