@@ -65,6 +65,8 @@ class RunView:
         """The steps of a shared job that the run has to merge."""
         self.resting_nodes: dict[str, StepSet] = {}
         """The nodes that a shared job doesn't need now, with their steps. All but one of these are trained."""
+        self.slowest_speed = math.inf
+        """The bytes per second of the slowest connection of a shared job's training nodes, if one has proved slow."""
         self.data_unit = ""
         """The unit of a step's data on this node, ``samples`` or ``tokens``; empty if only the script knows."""
         self.pulse_seconds = host.timeouts.heartbeat_interval

@@ -289,6 +289,7 @@ class JobClaims:
     def describe_own(self, assignment: Assignment) -> Holder:
         """Return an up-to-date entry for this node: its steps in ``assignment``, with its current speed and state."""
         steps = next((holder.steps for holder in assignment.holders if holder.process == self._process), NO_STEPS)
+        slow_speed = self._host.uploader.slow_speed
         return Holder(
             *self._process,
             steps=steps,
@@ -298,6 +299,7 @@ class JobClaims:
             prefetched=self.depth,
             is_late=self.sent is not None,
             sent=(self.sent or NO_STEPS) & steps,
+            slow_speed=math.ceil(slow_speed) if math.isfinite(slow_speed) else 0,
         )
 
     def _find_unmerged_assignment(self) -> Assignment:

@@ -12,6 +12,7 @@ Special cases (Failures):
   drop, ``lease_timeout=600`` makes the others wait five times as long.
 """
 
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import NamedTuple, Protocol
@@ -142,6 +143,8 @@ class OtherHolders:
         run_view.resting_nodes = {
             holder.node: holder.steps for holder in holders if holder.is_resting and assignment.free
         }
+        slow_speeds = (holder.slow_speed for holder in holders if holder.slow_speed and not holder.is_resting)
+        run_view.slowest_speed = min(slow_speeds, default=math.inf)
         # A late node that has lost all its steps is no holder any more, but it is still late.
         is_late = dict.fromkeys(run_view.nodes.late, True) | {holder.node: holder.is_late for holder in holders}
         run_view.set_stalled(late=frozenset(node for node in is_late if is_late[node]))

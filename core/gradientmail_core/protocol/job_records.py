@@ -65,6 +65,7 @@ class Holder:
         prefetched: How many steps its data loader keeps ready.
         is_late: Whether its training stands still. Other nodes may then take its steps, except those in ``sent``.
         sent: The steps that it has sent to a merge.
+        slow_speed: The bytes per second of its connection if that has proved slow; otherwise 0.
     """
 
     node: str
@@ -76,6 +77,7 @@ class Holder:
     prefetched: int = 0
     is_late: bool = False
     sent: StepSet = NO_STEPS
+    slow_speed: int = 0
 
     @property
     def is_resting(self) -> bool:
@@ -170,6 +172,7 @@ def _parse_holder(fields: Fields) -> Holder:
         prefetched=fields.count("prefetched") if "prefetched" in fields else 0,
         is_late="is_late" in fields and fields.flag("is_late"),
         sent=parse_steps(fields, "sent") if "sent" in fields else NO_STEPS,
+        slow_speed=fields.count("slow_speed") if "slow_speed" in fields else 0,
     )
 
 

@@ -12,6 +12,7 @@ from statistics import median_low
 from typing import Final
 
 from gradientmail_core.mailbox.base import Body, Mailbox
+from gradientmail_core.protocol.slow_link import SlowLink
 from gradientmail_core.utils.clock import Clock, smooth
 
 MIN_MEASURED_BYTES: Final = 2**18
@@ -37,6 +38,8 @@ class Uplink:
 
     Attributes:
         measured_speed: Bytes per second; None until a large upload has been timed.
+        slow_uploads: What slow uploads have shown, also small ones.
+        slow_downloads: The same for the downloads of merges.
     """
 
     def __init__(
@@ -50,6 +53,8 @@ class Uplink:
         self._is_speed_given = is_measured
         self._expected_speed = bytes_per_second
         self.measured_speed = bytes_per_second if is_measured else None
+        self.slow_uploads = SlowLink()
+        self.slow_downloads = SlowLink()
         self._latencies: deque[float] = deque(maxlen=LATENCIES_KEPT)
         self._busy_share: float | None = None
         self._running_uploads = 0
@@ -61,6 +66,11 @@ class Uplink:
     def bytes_per_second(self) -> float | None:
         """The measured upload speed, or the expected one until there is a measurement; None if both are unknown."""
         return self.measured_speed or self._expected_speed
+
+    @property
+    def slow_speed(self) -> float:
+        """The bytes per second in the slower direction, if one has proved slow; otherwise infinity."""
+        return min(self.slow_uploads.bytes_per_second, self.slow_downloads.bytes_per_second)
 
     @property
     def busy_share(self) -> float:
@@ -85,6 +95,7 @@ class Uplink:
         finally:
             shared_end = self._count_upload(clock.now(), -1)
         self.record_speed(size, shared_end - shared_start)
+        self.slow_uploads = self.slow_uploads.after_transfer(size, shared_end - shared_start, self.latency)
 
         if size < MIN_MEASURED_BYTES or not self._latencies:
             return
@@ -117,6 +128,10 @@ class Uplink:
         # An average of speeds would hardly notice that a fast connection has become slow.
         seconds_per_byte = 1 / self.measured_speed if self.measured_speed else None
         self.measured_speed = 1 / smooth(seconds_per_byte, seconds / size)
+
+    def record_download(self, size: int, seconds: float) -> None:
+        """Record how long it took to get a merge of ``size`` bytes, as a sample for :attr:`slow_speed`."""
+        self.slow_downloads = self.slow_downloads.after_transfer(size, seconds, self.latency)
 
     def record_latency(self, seconds: float) -> None:
         """Record how long writing a small object took, as a sample for :attr:`latency`."""

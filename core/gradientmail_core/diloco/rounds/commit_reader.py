@@ -20,6 +20,7 @@ from typing import get_args
 
 import numpy as np
 
+from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.outer_optimizers import round_to_codec
 from gradientmail_core.algorithms.stored_precision import Dtype
@@ -243,9 +244,11 @@ async def load_commit(
 
     async def read() -> FlatArray | LatestCommit | Rejected:
         """Return the parameters. If they can't be read, return a newer commit to try instead, or the reason."""
+        started_at = host.clock.now()
         parameters = await load_parameters(source, latest.version, latest.sections, held)
         if isinstance(parameters, Rejected):
             return await _find_newer_commit(host, run, latest) or parameters
+        host.uploader.record_download(_count_new_bytes(latest, held, parameters.size), host.clock.now() - started_at)
         return parameters
 
     async def report_missing(rejected: Rejected) -> None:
@@ -261,6 +264,17 @@ async def load_commit(
         if not isinstance(result, LatestCommit):
             return latest, result
         latest = result
+
+
+def _count_new_bytes(latest: LatestCommit, held: HeldVersion | None, parameters: int) -> int:
+    """Return the least bytes that a node has downloaded to get from the ``held`` version to a commit's parameters.
+
+    The run's initial parameters count for nothing, because a node usually has them.
+    """
+    known = held.sections if held is not None else ()
+    codecs = {section.name: section.codec for section in latest.sections if section not in known}
+    codec = codecs.get("change") or codecs.get("parameters")
+    return count_bytes(codec, parameters) if codec and latest.version else 0
 
 
 async def _find_newer_commit(host: Host, run: Run, latest: LatestCommit) -> LatestCommit | None:

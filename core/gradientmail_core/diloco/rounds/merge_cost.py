@@ -182,11 +182,14 @@ class Pace:
 
     Attributes:
         nodes: How many nodes train.
+        slowest_speed: The bytes per second of another node's slow connection. That node has to download what this one
+            sends. If it fell behind, the others would merge without it.
     """
 
     host: Host
     run: Run
     nodes: int
+    slowest_speed: float = math.inf
 
     @property
     def _parameters(self) -> int:
@@ -241,4 +244,5 @@ class Pace:
             return default_codec.choose_lone_codec(self._parameters)
         cost = self.find_cost(FORMATS[0])
         choose = cost.choose_job_codec if self.run.splits_work else cost.choose_delta_codec
-        return choose(wanted, self.bytes_per_second, self.host.prices, self.host.timeouts)
+        speed = min(self.bytes_per_second, self.host.uploader.slow_speed, self.slowest_speed)
+        return choose(wanted, speed, self.host.prices, self.host.timeouts)

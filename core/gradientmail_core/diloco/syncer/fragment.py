@@ -155,7 +155,8 @@ class Fragment:
         feedback = self.feedback.current
         # What a node trains alone is committed as it is, so that it trains as it would without the run.
         keep_trained = self._run_view.nodes.is_alone and self.state.is_aggregator
-        pace = Pace(self._host, self._run, max(len(self._run_view.nodes.live_learners()), 2))
+        nodes = max(len(self._run_view.nodes.live_learners()), 2)
+        pace = Pace(self._host, self._run, nodes, self._run_view.slowest_speed)
         wanted_steps = pace.find_wanted_interval(self.state.latest, snapshot.clock)
         codec = pace.choose_delta_codec(wanted_steps * snapshot.step_seconds, is_alone=keep_trained)
         if self._run.settings.error_feedback is None and (codec == EXACT or keep_trained):
