@@ -239,7 +239,7 @@ def write_format_6():
     from tests.stored import data, decisions, kept_models, takeover, update_checks, verdict  # they import this module
 
     for feature in (data, decisions, kept_models, takeover, update_checks, verdict):
-        yield from (line for line in feature.list_stored() if line != SLOW_SPEED)
+        yield from (line for line in feature.list_stored() if line not in LINK_FIELDS)
     yield f"key {Once('upload').key}"
     yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=6).encode())
 
@@ -320,7 +320,7 @@ def write_format_12():
     yield f"trainer.tokens {probe_tokens([list(range(10))])}"
     command = training_records.Command(paths={"OPTION": training_records.Content()})
     yield from list_fields("training.identity.evidence", json.loads(canonical_json(training_records.Evidence(command))))
-    yield from ("training.is_guest", SLOW_SPEED)
+    yield from ("training.is_guest", *LINK_FIELDS)
     yield f"key {report_key(0)}"
     report = Report("a", "0", 1, 1, logs=(NodeLog(1, "", {}),), counts=(Count(0, 1, {}),))
     yield from list_fields("report", json.loads(report.encode()))
@@ -346,7 +346,7 @@ WRITERS = {
     11: write_format_11,
     12: write_format_12,
 }
-SLOW_SPEED = "assignment.holders[].slow_speed"
+LINK_FIELDS = "assignment.holders[].slow_speed", "assignment.holders[].transfer_seconds"
 SINCE_FORMAT_10 = "measures.overlap", "measures.redundant", "rate.momentum"
 
 

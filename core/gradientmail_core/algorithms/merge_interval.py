@@ -14,6 +14,12 @@ SPARING_WORK_SHARE = 0.125
 """Replaces that share if training loses the time, as on a CPU, or if no other node needs the merges."""
 STEPS_PER_INTERVAL = 100
 """The longer a model has trained, the less a step changes it. So merges may be a hundredth of the training apart."""
+SLOW_JOIN_SECONDS = 3.0
+"""A node that joins for longer is downloading over a slow connection. Its other requests take about a second."""
+JOINING_SHARE = 0.25
+"""While a node joins, commits are this share of its time so far apart. With more, it would begin from older weights."""
+LONGEST_JOINING_INTERVAL = 20.0
+"""The limit of that time in seconds, because a crash loses the steps since the last commit."""
 END_STRETCH = 0.25
 """The last interval may be longer by this part, which saves a round. The end is estimated, so it can be longer yet."""
 
@@ -76,3 +82,11 @@ def choose_lone_interval(seconds_since_join: float) -> float:
     Only joining nodes need these commits, and they most likely come soon after this node has joined. So the time grows.
     """
     return min(max(seconds_since_join / 10, 1.0), 10.0)
+
+
+def choose_joining_interval(joining_seconds: float) -> float:
+    """Return how many seconds pass between commits while a node has been joining for this long.
+
+    It has to download them all. So the time grows, until it catches up even over a slow connection.
+    """
+    return min(JOINING_SHARE * joining_seconds, LONGEST_JOINING_INTERVAL)

@@ -516,6 +516,9 @@ class Node(NodeBase[Learner]):
             lambda: [fragment.state.latest for fragment in self.fragments],
             lambda: pair.estimate_merge_seconds(will_measure=bool(self._base and self._base.parts_left)),
         )
+        self.run_view.find_transfer_seconds = lambda: max(
+            fragment.state.find_transfer_seconds() for fragment in self.fragments
+        )
         self._claims = JobClaims(self._run, self.run_view, merges, self._heartbeats.list_nodes, self._start_task)
         return JobPace(self._run, self._host, self._claims, merges, self.run_view.nodes)
 

@@ -218,6 +218,11 @@ class Membership:
         timeouts = self._host.timeouts
         return now - self.listed_at > timeouts.lease / 2 or is_any_joining(self.known, now, timeouts)
 
+    def count_joining_seconds(self) -> float:
+        """Return for how long another node has been joining, as far as this one has seen; 0 if none is."""
+        joining = {*self._nodes_in({"j"})} - {self._host.node}
+        return max((self._host.clock.now() - self.known.progressed_at[node] for node in joining), default=0.0)
+
     def has_shown_life(self, node: str) -> bool:
         """Return whether ``node`` has sent a new heartbeat since this node first listed the heartbeats."""
         return node in self.known.heartbeats and self.known.heartbeats[node] not in self._first_listed

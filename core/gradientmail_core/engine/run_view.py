@@ -66,7 +66,11 @@ class RunView:
         self.resting_nodes: dict[str, StepSet] = {}
         """The nodes that a shared job doesn't need now, with their steps. All but one of these are trained."""
         self.slowest_speed = math.inf
-        """The bytes per second of the slowest connection of a shared job's training nodes, if one has proved slow."""
+        """The bytes per second of the slowest connection of a job's other training nodes, if one has proved slow."""
+        self.others_transfer_seconds = 0.0
+        """The longest time that one of these nodes takes to download a merge and to upload its next update."""
+        self.find_transfer_seconds: Callable[[], float] = lambda: 0.0
+        """Returns that time for this node."""
         self.data_unit = ""
         """The unit of a step's data on this node, ``samples`` or ``tokens``; empty if only the script knows."""
         self.pulse_seconds = host.timeouts.heartbeat_interval

@@ -300,6 +300,7 @@ class JobClaims:
             is_late=self.sent is not None,
             sent=(self.sent or NO_STEPS) & steps,
             slow_speed=math.ceil(slow_speed) if math.isfinite(slow_speed) else 0,
+            transfer_seconds=round(self._run_view.find_transfer_seconds(), 2),
         )
 
     def _find_unmerged_assignment(self) -> Assignment:

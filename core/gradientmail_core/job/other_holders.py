@@ -143,8 +143,9 @@ class OtherHolders:
         run_view.resting_nodes = {
             holder.node: holder.steps for holder in holders if holder.is_resting and assignment.free
         }
-        slow_speeds = (holder.slow_speed for holder in holders if holder.slow_speed and not holder.is_resting)
-        run_view.slowest_speed = min(slow_speeds, default=math.inf)
+        training = [holder for holder in holders if not holder.is_resting and holder.process != self._process]
+        run_view.slowest_speed = min((holder.slow_speed or math.inf for holder in training), default=math.inf)
+        run_view.others_transfer_seconds = max((holder.transfer_seconds for holder in training), default=0.0)
         # A late node that has lost all its steps is no holder any more, but it is still late.
         is_late = dict.fromkeys(run_view.nodes.late, True) | {holder.node: holder.is_late for holder in holders}
         run_view.set_stalled(late=frozenset(node for node in is_late if is_late[node]))

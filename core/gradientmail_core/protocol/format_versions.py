@@ -27,7 +27,7 @@ This is what each format added, with a git commit that writes it. Formats 3 and 
 * 12: PEFT's names and shapes for mlx-lm's adapters, with ``is_mlx_adapter`` in the manifest; ``output`` and
   ``lora_scales`` in the description; a run's preset, and the merge ``Mean``; the agreements between frameworks; all
   options, ``paths``, ``adapter`` and ``is_guest`` in trainings; ``job/reports/``; a loop's objects; checksums of
-  deltas and changes, without a secret; ``slow_speed`` in assignments.
+  deltas and changes, without a secret; ``slow_speed`` and ``transfer_seconds`` in assignments.
 """
 
 import re

@@ -66,6 +66,7 @@ class Holder:
         is_late: Whether its training stands still. Other nodes may then take its steps, except those in ``sent``.
         sent: The steps that it has sent to a merge.
         slow_speed: The bytes per second of its connection if that has proved slow; otherwise 0.
+        transfer_seconds: How long it takes to download a fragment's merge and to upload its next update.
     """
 
     node: str
@@ -78,6 +79,7 @@ class Holder:
     is_late: bool = False
     sent: StepSet = NO_STEPS
     slow_speed: int = 0
+    transfer_seconds: float = 0.0
 
     @property
     def is_resting(self) -> bool:
@@ -173,6 +175,7 @@ def _parse_holder(fields: Fields) -> Holder:
         is_late="is_late" in fields and fields.flag("is_late"),
         sent=parse_steps(fields, "sent") if "sent" in fields else NO_STEPS,
         slow_speed=fields.count("slow_speed") if "slow_speed" in fields else 0,
+        transfer_seconds=max(fields.number("transfer_seconds"), 0.0) if "transfer_seconds" in fields else 0.0,
     )
 
 

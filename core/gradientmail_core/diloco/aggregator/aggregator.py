@@ -12,7 +12,11 @@ from dataclasses import dataclass, replace
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.job_rhythm import estimate_request_seconds
-from gradientmail_core.algorithms.merge_interval import choose_lone_interval, count_busy_seconds
+from gradientmail_core.algorithms.merge_interval import (
+    choose_joining_interval,
+    choose_lone_interval,
+    count_busy_seconds,
+)
 from gradientmail_core.diloco.aggregator.collector import SnapshotCollector
 from gradientmail_core.diloco.aggregator.commit_builder import (
     AggregationResult,
@@ -370,6 +374,7 @@ class Aggregator:
         )
         if is_alone:
             busy_seconds = max(busy_seconds, choose_lone_interval(self._host.clock.now() - self._state.joined_at))
+            busy_seconds = max(busy_seconds, choose_joining_interval(self._state.count_slow_join_seconds()))
         return pace.find_affordable_interval(codec), busy_seconds
 
     def _find_newest_step(self, collected: CollectedSnapshots) -> int:

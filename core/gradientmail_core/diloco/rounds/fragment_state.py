@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TypeVar
 
+from gradientmail_core.algorithms.merge_interval import SLOW_JOIN_SECONDS
 from gradientmail_core.algorithms.quorum import count_needed
 from gradientmail_core.diloco.learner.messages import LoadedCommit
 from gradientmail_core.diloco.ledger.collected_snapshots import CollectedSnapshots
@@ -25,6 +26,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
+from gradientmail_core.protocol.slow_link import MIN_BYTES
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.utils import large_arrays
@@ -74,6 +76,8 @@ class FragmentState:
             ones.
         needs_full_version: Whether the next commit must store all parameters, and not only their change.
         upload_seconds: How long the upload of a snapshot usually takes.
+        download_seconds: How long the last download of a commit took.
+        downloading_since: When the download of a commit began; None if there is none.
     """
 
     def __init__(self, host: Host, run: Run, run_view: RunView, commit: LoadedCommit, merges: MergeQueue) -> None:
@@ -90,6 +94,8 @@ class FragmentState:
         self.skipped_version = commit.skipped_version
         self.needs_full_version = commit.skipped_version is not None
         self.upload_seconds = 0.0
+        self.download_seconds = 0.0
+        self.downloading_since: float | None = None
         self.source = VersionSource(host.mailbox, host.clock, run.manifest, self.layout)
         self.on_restored: Callable[[FlatArray], None] = lambda parameters: None
         """Called with the parameters of the latest commit if they had to be read again."""
@@ -196,10 +202,25 @@ class FragmentState:
         idle = {node for node, steps in self.run_view.resting_nodes.items() if len(steps - merged) <= 1}
         return {*self.run_view.nodes.live_learners()} - idle
 
+    def find_transfer_seconds(self) -> float:
+        """Return how long this node takes to download a commit and upload a snapshot. A running download counts."""
+        running = 0.0 if self.downloading_since is None else self.host.clock.now() - self.downloading_since
+        return max(self.download_seconds, running) + self.upload_seconds
+
+    def count_slow_join_seconds(self) -> float:
+        """Return for how long another node has been downloading a job's model; 0 unless that is slow.
+
+        The download of a tiny model can't be the reason why a node takes long to join.
+        """
+        seconds = self.run_view.nodes.count_joining_seconds()
+        is_tiny = self.host.scale * self.layout.size < MIN_BYTES
+        return seconds if self.run.has_job_rhythm and seconds >= SLOW_JOIN_SECONDS and not is_tiny else 0.0
+
     def find_grace(self, step_seconds: float) -> float:
         """Return how many seconds the open round usually waits for more snapshots after its quorum."""
         if self.run.has_job_rhythm and self.settings.grace_seconds is None:
-            return compute_job_grace(self.latest.steps_until_due, self.latest.estimates, step_seconds)
+            transfer_seconds = min(self.run_view.others_transfer_seconds, self.host.timeouts.lease)
+            return compute_job_grace(self.latest.steps_until_due, self.latest.estimates, step_seconds, transfer_seconds)
         return compute_grace(self.settings, self.latest.estimates, step_seconds, is_patient=self.run.is_patient)
 
     def choose_polling(self) -> tuple[Polling, float]:

@@ -21,6 +21,8 @@ LEAST_GRACE_STEPS = 2
 """A commit reaches one node just before the end of a step, and another just after. And steps differ in length."""
 GRACE_COMMITS = 4
 """Other nodes find and download a commit, and their next snapshots travel up and down: four transfers like its own."""
+TRANSFER_MARGIN = 2
+"""A node's transfers vary, and one that has missed a round has two commits to download."""
 
 
 def compute_merge_time(
@@ -81,13 +83,20 @@ def compute_grace(settings: DiLoCo, estimates: Estimates, step_seconds: float, *
     return min(max(slack / 2, min_seconds), seconds_between_rounds)
 
 
-def compute_job_grace(steps_until_due: int, estimates: Estimates, step_seconds: float) -> float:
+def compute_job_grace(
+    steps_until_due: int, estimates: Estimates, step_seconds: float, transfer_seconds: float = 0.0
+) -> float:
     """Return how many seconds to wait for more snapshots after the quorum, in a job that merges as often as it can.
 
-    The time is limited, because a much slower node mustn't set the pace of all.
+    The time is limited, because a node with much slower steps mustn't set the pace of all. One with a slower connection
+    must: otherwise its snapshots would always be for a round that is over.
+
+    Args:
+        transfer_seconds: The longest time that another node takes to download a commit and to upload its snapshot. The
+            aggregator's own times don't show that if the mailbox is on its machine.
     """
-    seconds = max(steps_until_due, LEAST_GRACE_STEPS) * step_seconds + GRACE_COMMITS * estimates.commit_seconds
-    return max(seconds, MIN_GRACE_SECONDS)
+    for_transfers = max(GRACE_COMMITS * estimates.commit_seconds, TRANSFER_MARGIN * transfer_seconds)
+    return max(max(steps_until_due, LEAST_GRACE_STEPS) * step_seconds + for_transfers, MIN_GRACE_SECONDS)
 
 
 def _is_waiting_free(settings: DiLoCo) -> bool:

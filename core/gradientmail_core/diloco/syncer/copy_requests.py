@@ -8,13 +8,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY
+from gradientmail_core.algorithms.merge_interval import SLOW_JOIN_SECONDS
 from gradientmail_core.diloco.aggregator.full_copy_upload import JOINING_CHANGES, copies_by_size, measure_sections
 from gradientmail_core.diloco.learner.messages import LoadedCommit
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.diloco.rounds.commit_reader import (
+    HeldVersion,
     VersionSource,
     find_full_version,
     find_newest_commit,
+    load_commit,
     load_fragment,
 )
 from gradientmail_core.engine.initial_model_transfer import BaseReader, HeldPart
@@ -23,6 +26,7 @@ from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.keys import WantedCopyKey
 from gradientmail_core.protocol.parallel_transfers import transfer_each
+from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.utils.polling import LISTING
 
@@ -32,13 +36,16 @@ IDLE_HEARTBEATS: Final = 1.5
 A lone node needs one interval to see a request. After this time, the joining node loads old copies while no new one is
 ready, so that a slow uploader can't hold it up.
 """
+CATCH_UPS: Final = 3
+"""How often a joining node downloads the merges that it has missed. Each time usually takes under half as long."""
 
 
 class JoiningCommitLoader:
     """Downloads the newest commit of each fragment for a node that joins a run.
 
     In a shared job, an old full copy and the changes since may be a large download. Then it asks the other nodes to
-    upload a new copy, and waits a while for that.
+    upload a new copy, and waits a while for that. After a long download, it also fetches the merges since, because
+    steps from outdated weights would harm the model.
 
     Args:
         list_nodes: Refreshes ``run_view`` from a listing of the store.
@@ -72,7 +79,19 @@ class JoiningCommitLoader:
             RunMismatch: The store has lost a fragment's parameters.
         """
         fragments = range(self._run.fragment_count)
-        await transfer_each(fragments, self._load_or_request_copy)
+        started_at = self._host.clock.now()
+        await self._load_all()
+        for _ in range(CATCH_UPS if self._run.has_job_rhythm else 0):
+            if self._host.clock.now() - started_at < SLOW_JOIN_SECONDS:
+                break
+            started_at = self._host.clock.now()
+            await transfer_each(fragments, self._catch_up)
+            await self._list_nodes()  # otherwise the others would seem to have been silent for all that time
+        return [self._loaded[fragment] for fragment in fragments]
+
+    async def _load_all(self) -> None:
+        """Download each fragment once, from a new full copy if that is much smaller and comes in time."""
+        await transfer_each(range(self._run.fragment_count), self._load_or_request_copy)
 
         idle_seconds = 0.0
         while self._requested:
@@ -87,7 +106,19 @@ class JoiningCommitLoader:
             else:  # out of patience: begin with the smallest download
                 smallest = min(self._requested, key=lambda fragment: (self._requested[fragment], -fragment))
                 await self._load_requested(smallest)
-        return [self._loaded[fragment] for fragment in fragments]
+
+    async def _catch_up(self, fragment: int) -> None:
+        """Download the changes to a fragment since it was loaded. If the store has lost them, it stays as it is."""
+        host = self._host
+        loaded = self._loaded[fragment]
+        newest = await find_newest_commit(host, self._run, fragment, {fragment: loaded.latest.round})
+        if newest.version <= loaded.latest.version or loaded.skipped_version is not None:
+            return
+        source = VersionSource(host.mailbox, host.clock, self._run.manifest, self._run.layouts[fragment], self._base)
+        held = HeldVersion(loaded.latest.version, loaded.latest.sections, loaded.parameters)
+        latest, parameters = await load_commit(host, self._run, source, newest, held)
+        if not isinstance(parameters, Rejected):
+            self._loaded[fragment] = LoadedCommit(latest.restart_timing(host.clock.now()), parameters, merged=False)
 
     def _list_uploaders(self) -> list[str]:
         """Return the other nodes that could upload a new full copy: the live ones that may aggregate."""

@@ -7,6 +7,7 @@ fragment has a task of its own, so that a slow payload of one doesn't delay the 
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -153,10 +154,13 @@ class Fragment:
 
         # Choose a format, and encode.
         feedback = self.feedback.current
-        # What a node trains alone is committed as it is, so that it trains as it would without the run.
-        keep_trained = self._run_view.nodes.is_alone and self.state.is_aggregator
+        # What a node trains alone is committed as it is, so that it trains as it would without the run. But a node
+        # that joins over a slow connection only catches up with the small commits of a shared training.
+        joining_seconds = self.state.count_slow_join_seconds()
+        keep_trained = self._run_view.nodes.is_alone and self.state.is_aggregator and not joining_seconds
         nodes = max(len(self._run_view.nodes.live_learners()), 2)
-        pace = Pace(self._host, self._run, nodes, self._run_view.slowest_speed)
+        joining_speed = self.state.layout.size / joining_seconds if joining_seconds else math.inf
+        pace = Pace(self._host, self._run, nodes, min(self._run_view.slowest_speed, joining_speed))
         wanted_steps = pace.find_wanted_interval(self.state.latest, snapshot.clock)
         codec = pace.choose_delta_codec(wanted_steps * snapshot.step_seconds, is_alone=keep_trained)
         if self._run.settings.error_feedback is None and (codec == EXACT or keep_trained):
@@ -318,7 +322,10 @@ class Fragment:
         parameters = outcome.parameters
         skipped_version = None
         if parameters is None:
+            state.downloading_since = started_at = self._host.clock.now()
             latest, parameters = await self._load_parameters(latest)
+            state.download_seconds = self._host.clock.now() - started_at
+            state.downloading_since = None
             if parameters is None:
                 parameters = state.parameters
                 skipped_version = latest.version
