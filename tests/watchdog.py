@@ -21,7 +21,7 @@ def pytest_configure(config):
 def watch(item):
     marker = item.get_closest_marker("timeout")
     seconds = float(marker.args[0] if marker else item.config.getoption("timeout") or item.config.getini("timeout"))
-    if not item.config.getoption("usepdb"):
+    if seconds and not item.config.getoption("usepdb"):
         faulthandler.dump_traceback_later((1 + CLEANUP_SHARE) * seconds, file=item.config.stash[STDERR], exit=True)
     try:
         return (yield)
