@@ -18,13 +18,14 @@ BAR_HEIGHT: Final = 0.38
 
 
 def draw(rows: Rows, fleet: str, path: Path = PICTURE) -> None:
-    """Write one panel for each workload to ``path``, with two bars for each link."""
+    """Write one panel for each workload to ``path``, with two bars for each link that has rows."""
     comparisons = [comparison for comparison in list_comparisons(rows) if comparison.fleet == fleet]
-    figure = Figure(figsize=(10.5, 2.9), layout="constrained")
+    links = sorted({comparison.link for comparison in comparisons})
+    figure = Figure(figsize=(10.5, 1.2 + 0.6 * len(links)), layout="constrained")
     panels = figure.subplots(1, len(WORKLOADS), sharex=True, sharey=True)
     for axes, (name, workload) in zip(panels, WORKLOADS.items(), strict=True):
         for comparison in (comparison for comparison in comparisons if comparison.workload == name):
-            middle = list(LINKS).index(comparison.link)
+            middle = links.index(comparison.link)
             for entry, side, color in ((comparison.ours, -0.5, BLUE), (comparison.best_peer, 0.5, GREY)):
                 if entry:
                     bars = axes.barh(middle + side * BAR_HEIGHT, entry.times_as_fast, BAR_HEIGHT, color=color)
@@ -34,8 +35,8 @@ def draw(rows: Rows, fleet: str, path: Path = PICTURE) -> None:
         axes.set_xlabel("times as fast as one machine", fontsize=9)
         axes.set_xlim(0, 1.75 * sum(FLEETS[fleet]))  # with room for the labels
         axes.set_xticks(range(len(FLEETS[fleet]) + 1))
-        axes.set_ylim(len(LINKS) - 0.5, -0.5)
-        axes.set_yticks(range(len(LINKS)), LINKS.values())
+        axes.set_ylim(len(links) - 0.5, -0.5)
+        axes.set_yticks(range(len(links)), [LINKS[link] for link in links])
         axes.tick_params(labelsize=9)
         axes.spines[["top", "right"]].set_visible(False)
     keys = [Patch(color=BLUE, label="GradientMail"), Patch(color=GREY, label="fastest peer whose model is as good")]
