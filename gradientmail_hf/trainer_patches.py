@@ -77,6 +77,7 @@ class TrainerPatches:
         wrap_method(trainer.callback_handler, "on_train_end", self._wrap_last_hooks)
         wrap_method(trainer.callback_handler, "on_log", self._wrap_log)
         wrap_method(trainer, "train", _with_summary_loss)
+        wrap_method(trainer, internals.FINISH_STEP, _with_last_grad_norm)
         fit_steps(trainer, callback, self._run.training)
         for name in ("evaluate", "predict"):
             wrap_method(trainer, name, partial(shrink_evaluations, trainer))
@@ -196,3 +197,15 @@ def _with_summary_loss(original: Method) -> Method:
         return result
 
     return train
+
+
+def _with_last_grad_norm(original: Method) -> Method:
+    """Wrap the end of a step, so that the log after another node's step has this node's last gradient norm."""
+    last_norm: object = None
+
+    def finish_step(loss: object, grad_norm: object, *args: object, **kwargs: object) -> object:
+        nonlocal last_norm
+        last_norm = last_norm if grad_norm is None else grad_norm
+        return original(loss, last_norm, *args, **kwargs)
+
+    return finish_step

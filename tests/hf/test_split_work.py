@@ -6,6 +6,7 @@ from transformers import TrainerCallback
 
 from gradientmail_core.errors import RunMismatch
 from gradientmail_hf import GradientMailCallback
+from gradientmail_hf.internals import log_evaluate_and_save
 from tests.hf.nodes import llama, make_trainer
 from tests.hf.test_trl import grpo, sft, tokenizer  # noqa: F401  # a fixture
 
@@ -82,3 +83,14 @@ def test_batch_size_search_is_warned_about(tmp_path, caplog):
     with pytest.raises(RunMismatch):
         trainer.train()
     assert "auto_find_batch_size doesn't work with split_work" in caplog.text
+
+
+def test_log_after_another_nodes_step_has_the_last_gradient_norm(tmp_path):
+    trainer = make_trainer(tmp_path / "out", share(tmp_path), logging_strategy="no")
+    trainer.train()
+
+    trainer.control.should_log = True
+    trainer._globalstep_last_logged = trainer.state.global_step - 1
+    log_evaluate_and_save(trainer, None, 0.0)
+
+    assert trainer.state.log_history[-1]["grad_norm"] > 0
