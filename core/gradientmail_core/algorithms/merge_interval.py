@@ -15,9 +15,9 @@ SPARING_WORK_SHARE = 0.125
 STEPS_PER_INTERVAL = 100
 """The longer a model has trained, the less a step changes it. So merges may be a hundredth of the training apart."""
 SLOW_JOIN_SECONDS = 3.0
-"""A node that joins for longer is downloading over a slow connection. Its other requests take about a second."""
+"""A node that takes longer to join counts as downloading the model. Without that, it only makes a few requests."""
 JOINING_SHARE = 0.25
-"""While a node joins, commits are this share of its time so far apart. With more, it would begin from older weights."""
+"""The time between commits, as a share of the time that a node has been joining. More would leave it older weights."""
 LONGEST_JOINING_INTERVAL = 20.0
 """The limit of that time in seconds, because a crash loses the steps since the last commit."""
 END_STRETCH = 0.25

@@ -37,7 +37,7 @@ A lone node needs one interval to see a request. After this time, the joining no
 ready, so that a slow uploader can't hold it up.
 """
 CATCH_UPS: Final = 3
-"""How often a joining node downloads the merges that it has missed. Each time usually takes under half as long."""
+"""How often at most a joining node downloads the merges that it has missed. On a full link, it never catches up."""
 
 
 class JoiningCommitLoader:
