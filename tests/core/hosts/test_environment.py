@@ -1,10 +1,14 @@
 """A host gets the user's packages. Its only source is a folder of wheels, which are packed from this environment."""
 
+import functools
+import http.server
 import importlib.metadata
 import json
+import platform
 import re
 import subprocess
 import sys
+import threading
 import zipfile
 from pathlib import Path
 
@@ -130,6 +134,47 @@ def test_pytorch_that_cannot_use_the_gpu_is_refused(tmp_path, offline):
 def test_host_without_uv_and_index_is_told(tmp_path, offline):
     with pytest.raises(ConfigurationError, match=r"uv is missing.*--python"):
         Environment(tmp_path, tmp_path, None, Tools()).install("3.11", [])
+
+
+def write_uv_index(folder, versions):
+    """Write an index whose wheels of uv hold their version as the program."""
+    (pages := folder / "uv").mkdir(parents=True)
+    system = "macosx_11_0" if sys.platform == "darwin" else "manylinux_2_17"
+    names = [f"uv-{version}-py3-none-{system}_{platform.machine()}.whl" for version in versions]
+    for version, name in zip(versions, names, strict=True):
+        with zipfile.ZipFile(pages / name, "w") as wheel:
+            wheel.writestr(f"uv-{version}.data/scripts/uv", version)
+    (pages / "index.html").write_text("".join(f'<a href="{name}">{name}</a>' for name in names))
+
+
+@pytest.fixture
+def mirror(tmp_path, offline):
+    """The URL of a package index in the folder ``mirror``, which pip doesn't use."""
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path / "mirror")
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("versions", "chosen"), [(["0.9.5", uv.VERSION, "99.0.0"], uv.VERSION), (["0.9.5", "0.100.0", "0.12.1"], "0.100.0")]
+)
+def test_host_without_pip_takes_the_tested_uv_or_the_newest(tmp_path, mirror, versions, chosen):
+    write_uv_index(tmp_path / "mirror", versions)
+    program = uv.fetch_uv(tmp_path / "uv", {"index-url": mirror}, Tools())
+    assert Path(program).read_text() == chosen
+
+
+def test_index_without_uv_is_named(tmp_path, mirror):
+    write_uv_index(tmp_path / "mirror", [])
+    with pytest.raises(ConfigurationError, match=f"{mirror} has no wheel of it for.*Install uv on the host"):
+        uv.fetch_uv(tmp_path / "uv", {"index-url": mirror}, Tools())
+
+
+def test_pip_takes_another_uv_if_it_lacks_the_tested_one(tmp_path, offline):
+    write_wheel(offline, "uv", "0.9.5", "def main(): pass")
+    assert Path(uv.fetch_uv(tmp_path / "uv", {"no-index": "1"}, Tools())).is_file()
 
 
 def make_packages(*packages):

@@ -20,7 +20,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.hosts.agent.tools import ToolFailed, Tools, find_program
 
 VERSION = "0.13.15"
-"""The version of uv that is downloaded for a host without uv. The tests use it too."""
+"""The version of uv that the tests use. A host without uv downloads it, or the newest if its index lacks this one."""
 PYPI = "https://pypi.org/simple"
 PIP_FILES = (
     "/etc/xdg/pip/pip.conf",
@@ -166,18 +166,20 @@ def fetch_uv(folder: Path, sources: dict[str, str], tools: Tools) -> str:
         ConfigurationError: If both ways fail.
     """
     program = folder / "bin" / "uv"
-    with suppress(ToolFailed):
-        options = ["--no-cache-dir", "--only-binary=:all:", "--retries=1", "--upgrade", "--target", folder]
-        tools.run(sys.executable, "-m", "pip", "install", *options, f"uv=={VERSION}")
-        return str(program)
+    options = ["--no-cache-dir", "--only-binary=:all:", "--retries=1", "--upgrade", "--target", folder]
+    for requirement in (f"uv=={VERSION}", "uv"):  # a private mirror may have only some versions
+        with suppress(ToolFailed):
+            tools.run(sys.executable, "-m", "pip", "install", *options, requirement)
+            return str(program)
     try:  # Debian and Ubuntu have a Python without pip
         if "no-index" in sources:
             raise ValueError("pip is set to use no index")
         content = _download(sources.get("index-url", PYPI))
     except (OSError, ValueError) as error:
         raise ConfigurationError(
-            f"uv is missing, and can't be downloaded: {error}.",
-            "Give the host access to a package index, or name an environment that it has with --python PATH.",
+            f"The installer uv is missing, and can't be downloaded: {error}.",
+            "Install uv on the host, give it a package index with uv, or name an environment that it has with "
+            "--python PATH.",
         ) from error
     program.parent.mkdir(parents=True, exist_ok=True)
     program.write_bytes(content)
@@ -195,16 +197,17 @@ def _download(index: str) -> bytes:
     from urllib.request import urlopen  # importing it would slow down every start
 
     system = "macosx" if sys.platform == "darwin" else "manylinux"
-    pattern = (
-        rf'href="([^"]*uv-{re.escape(VERSION)}-py3-none-{system}[^"]*_{platform.machine()}\.whl)(?:#sha256=(\w+))?'
-    )
+    name = rf"uv-(?P<version>\d+(?:\.\d+)*)-py3-none-{system}[^\"]*_{platform.machine()}\.whl"
+    pattern = rf'href="(?P<address>[^"]*{name})(?:#sha256=(?P<checksum>\w+))?'
     with urlopen(f"{index.rstrip('/')}/uv/", timeout=60) as page:
-        link = re.search(pattern, page.read().decode())
-        if link is None:
-            raise ValueError("the index has none for this machine")
-        address = urljoin(page.url, html.unescape(link[1]))
+        links = {link["version"]: link for link in re.finditer(pattern, page.read().decode())}
+        if not links:
+            raise ValueError(f"{hide_password(index)} has no wheel of it for {system} on {platform.machine()}")
+        version = VERSION if VERSION in links else max(links, key=lambda text: [int(part) for part in text.split(".")])
+        link = links[version]
+        address = urljoin(page.url, html.unescape(link["address"]))
     with urlopen(address, timeout=60) as download:
         wheel = download.read()
-    if link[2] and hashlib.sha256(wheel).hexdigest() != link[2]:
+    if link["checksum"] and hashlib.sha256(wheel).hexdigest() != link["checksum"]:
         raise ValueError("its checksum is wrong")
-    return zipfile.ZipFile(io.BytesIO(wheel)).read(f"uv-{VERSION}.data/scripts/uv")
+    return zipfile.ZipFile(io.BytesIO(wheel)).read(f"uv-{version}.data/scripts/uv")
