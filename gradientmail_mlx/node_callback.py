@@ -80,6 +80,7 @@ class NodeCallback(TrainingCallback, ABC):
         self._defers_close_error = defers_close_error
         self._previous_iterations = previous_iterations
         self._last_report: Mapping[str, float] = {}
+        self._printed_summary = ""
 
     @property
     def _node(self) -> NodeSession:
@@ -103,7 +104,7 @@ class NodeCallback(TrainingCallback, ABC):
         return self._iterate_validation(dataset, batch_size, max_seq_length, comm_group)
 
     def on_train_loss_report(self, train_info: Mapping[str, float]) -> None:
-        """Print the run's state, and pass the report on with its metrics. For the last one, leave the run first."""
+        """Print the run's state if it is new, and pass the report on with its metrics. Leave before the last one."""
         self._node.report_loss(train_info["train_loss"])
         iteration = int(train_info["iteration"])
         is_last = self._count_reported_steps(iteration, train_info)
@@ -111,8 +112,9 @@ class NodeCallback(TrainingCallback, ABC):
             self._leave()
 
         metrics = self._node.metrics()
-        if metrics:
-            print(f"GradientMail: {_summarize(metrics)}", flush=True)
+        if metrics and (summary := _summarize(metrics)) != self._printed_summary:
+            self._printed_summary = summary
+            print(f"GradientMail: {summary}", flush=True)
         prefixed = {METRIC_PREFIX + name: value for name, value in metrics.items()}
         if is_last or iteration < self._args.iters:  # a step may follow what seemed to be this node's last one
             self._pass_on({**train_info, "iteration": self._previous_iterations + iteration, **prefixed})

@@ -260,6 +260,8 @@ class SessionSummary:
         shared = ceil_div(self.shared_merges, self.fragments)
         lone = ceil_div(self.shared_merges + self.lone_merges, self.fragments) - shared
         alone = f" For {lone:,}, no other machine was training." if shared and lone else ""
+        if shared and (early := merges - shared - lone) > 0:
+            alone += f" For {early:,}, only one machine's update was ready."
         text = (
             f"{count_of(merges, 'merge')}, {shared:,} of them with other machines.{alone} "
             f"Training paused for {format_duration(self.waited_seconds)} in all. "

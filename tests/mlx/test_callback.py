@@ -299,7 +299,7 @@ def test_reports_contain_metrics(tmp_path, capsys):
     assert [report["iteration"] for report in reports.train] == [2, 4, 6]
     assert [report["gradientmail/round"] for report in reports.train] == [0.0, 1.0, 1.0]
     assert "train_loss" in reports.train[0]
-    assert "GradientMail: 2 machines in the run\n" in capsys.readouterr().out
+    assert capsys.readouterr().out.count("GradientMail: 2 machines in the run\n") == 1
 
 
 def test_session_learns_the_loss(tmp_path):

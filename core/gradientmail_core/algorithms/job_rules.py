@@ -170,7 +170,7 @@ class JobRules:
 RULES: Final = JobRules()
 
 SAFE_NODES: Final = 2
-"""The number of nodes that did no harm: every job of the benchmark was as good on two. On four, some were worse."""
+"""The number of nodes on which nearly every job of the benchmark was as good. On four, about a third were worse."""
 
 WITHOUT: Final[Mapping[str, JobRules]] = {
     "root_rate": JobRules(rate_exponent=0.0),

@@ -30,7 +30,7 @@ from gradientmail_core.hosts.options.settings import MachineSettings, make_own_f
 from gradientmail_core.hosts.shipment import Shipment
 from gradientmail_core.hosts.store import Access
 from gradientmail_core.hosts.supplies import Recipient, Supplies
-from gradientmail_core.hosts.terminal.lines import TO_REPLACE, Lines
+from gradientmail_core.hosts.terminal.lines import TO_REPLACE, TO_RETRY, Lines
 from gradientmail_core.hosts.terminal.script_end import TRY_AGAIN
 from gradientmail_core.launcher.next_machine import hide_secrets
 from gradientmail_core.script_hosts.lead import Lead
@@ -450,7 +450,8 @@ class Host:
     def _fail(self, error: Exception) -> None:
         """Mark this host as failed, and print the error unless the host was dismissed."""
         if not self._dismissed.is_set():
-            self.lines.say(f"left out. {error if isinstance(error, GradientMailError) else repr(error)} {TRY_AGAIN}")
+            cause = error if isinstance(error, GradientMailError) else repr(error)
+            self.lines.say(f"left out. {cause} {TRY_AGAIN} {TO_RETRY}")
         self.has_failed = True
 
 

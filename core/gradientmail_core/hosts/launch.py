@@ -429,6 +429,8 @@ class Launch:
             if host.is_running:
                 steps = count_of(sum(state.steps for state in host.states), "step")
                 host.lines.say(f"was lost after at least {steps}, and hasn't come back.")
+            elif host.has_failed:  # a progress bar or a log has long since pushed the reason out of sight
+                host.lines.say(f"was left out. For the reason, look above for `{host.name}: left out`.")
 
     def _list_running_hosts(self) -> list[Host]:
         """Return the hosts with running nodes, except those that have been unreachable for a while."""

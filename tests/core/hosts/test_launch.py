@@ -299,6 +299,16 @@ def test_spare_host_leaves_and_this_computer_stays(lab, user):
     assert not lab.find_leftovers()
 
 
+def test_host_that_was_left_out_is_named_at_the_end(lab, user):
+    lab.add("gpu")
+    user.hold()
+    command = user.run("--on", "gpu", "--python", f"{sys.prefix}/missing", *TRAIN)
+    command.wait_until(lambda: "gpu: left out." in command.output)
+    user.let_go(None)
+    _, end = command.finish().split("steps are merged")
+    assert "gpu: was left out." in end
+
+
 def test_launcher_without_a_working_host_fails(lab, user):
     lab.add("gpu")
     output = user.run("--on", "gpu", "--python", f"{sys.prefix}/missing", "--no-local", *TRAIN).finish(1)

@@ -19,6 +19,7 @@ from gradientmail_core.utils.wrapping import wrap_for_terminal
 LONGEST_SILENCE: Final = 45.0
 """The most seconds between two lines about a host that isn't training yet. After a minute, people suspect a hang."""
 TO_REPLACE: Final = "To replace it, use --on in a second terminal."
+TO_RETRY: Final = "If you change only the host, --on in a second terminal is enough."
 _printing = threading.Lock()
 _rewordings: list[Callable[[str], str]] = []
 

@@ -67,7 +67,7 @@ def _list_once(names: list[str]) -> list[str]:
 
 def describe_new_training(choice: TrainingChoice, rival: TrainingRecord | None) -> str:
     """Return the message that a new training begins in the place of ``rival``, and how to get back to that."""
-    text = "This is another training, so it doesn't continue an earlier one."
+    text = "This is another training, so it begins with your script's own weights."
     if rival is None:
         return text
     text += f" It differs from the previous one in: {describe_differences(choice, rival)}."
@@ -75,12 +75,12 @@ def describe_new_training(choice: TrainingChoice, rival: TrainingRecord | None) 
     if progress.is_empty or not is_launched():
         return text
     text += " That one had finished." if progress.is_over else ""
-    text += " If the change is a mistake, undo it: the earlier progress is kept. Your script may overwrite its earlier "
+    text += " The mailbox keeps it, in case you undo the change. But your script may overwrite its saved files."
     if SIZE in choice.find_differences(rival):
-        return f"{text}outputs."
+        return text
     goal = "get its finished model" if progress.is_over else "continue from that progress"
     return (
-        f"{text}outputs. To {goal} instead, {advise_insisting()}. That needs the same layers, and as many samples in "
+        f"{text} To {goal} instead, {advise_insisting()}. That needs the same layers, and as many samples in "
         "the data and in a step."
     )
 
