@@ -325,7 +325,8 @@ class Launch:
         if any(state.waits_for_lead for state in host.states):
             leader = "this computer" if self._settings.trains_here else "the first host"
             return f"is ready, and waits for {leader} to begin the training."
-        return None if any(state.has_joined for state in host.states) else "its script is still loading."
+        has_joined = any(state.has_joined for state in host.states)
+        return None if has_joined else "its script is still loading, or downloading the run's weights."
 
     def _add_requested_hosts(self) -> None:
         """Start the hosts that a second terminal or the script has requested since the last call."""
