@@ -62,9 +62,23 @@ def list_comparisons(rows: Rows) -> list[Comparison]:
         for trial in trials:
             verdict = judge_model(trial.loss_trial, rows)
             is_as_good = verdict.is_as_good if verdict else None
+            if is_as_good and not shares_enough(rows[trial.loss_trial], rows[trial]):
+                is_as_good = None
             entries.append(Entry(METHODS[trial.method], rows[trial], alone.seconds / rows[trial].seconds, is_as_good))
         comparisons.append(Comparison(workload, fleet, link, alone, entries))
     return comparisons
+
+
+def shares_enough(judged: Result, timed: Result) -> bool:
+    """Return whether the further machines had at least half the share of the steps in ``judged`` as in ``timed``.
+
+    A model that one machine has trained nearly alone is as good, but says nothing about the run that was timed.
+    """
+
+    def find_share(result: Result) -> float:
+        return 1 - max(result.machine_steps, default=0) / max(sum(result.machine_steps), 1)
+
+    return 2 * find_share(judged) >= find_share(timed)
 
 
 def judge_model(trial: Trial, rows: Rows) -> Verdict | None:

@@ -129,6 +129,18 @@ def test_row_is_lost_by_time_or_by_quality(ours, peer, is_lost):
     assert comparison.is_lost == is_lost
 
 
+@pytest.mark.parametrize(
+    ("steps", "loss", "is_as_good"), [([400, 200], 1.0, True), ([580, 20], 1.0, None), ([580, 20], 1.2, False)]
+)
+def test_model_that_one_machine_trained_vouches_for_no_shared_run(steps, loss, is_as_good):
+    rows = make_rows(ours=(300, loss))
+    trial = Trial("time", "whole", "ours", "two", 100)
+    rows[trial] = replace(rows[trial], machine_steps=[300, 300])
+    rows[trial.loss_trial] = replace(rows[trial.loss_trial], machine_steps=steps)
+    (comparison,) = list_comparisons(rows)
+    assert comparison.ours.is_as_good is is_as_good
+
+
 def test_report_shows_lost_rows_and_marks_its_figures():
     report = format_report(make_rows(ours=(400, 1.0), ddp=(375, None), fp16=(300, 1.2)))
     assert "| two | 100 Mbit/s | 1.50 | 1.60?† | DDP |" in report
