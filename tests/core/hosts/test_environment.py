@@ -166,6 +166,13 @@ def test_host_without_pip_takes_the_tested_uv_or_the_newest(tmp_path, mirror, ve
     assert Path(program).read_text() == chosen
 
 
+def test_first_wheel_of_a_version_is_taken(tmp_path, mirror):
+    write_uv_index(tmp_path / "mirror", [uv.VERSION])
+    page = tmp_path / "mirror" / "uv" / "index.html"
+    page.write_text(page.read_text() + page.read_text().replace('href="', 'href="missing/'))
+    assert Path(uv.fetch_uv(tmp_path / "uv", {"index-url": mirror}, Tools())).read_text() == uv.VERSION
+
+
 def test_index_without_uv_is_named(tmp_path, mirror):
     write_uv_index(tmp_path / "mirror", [])
     with pytest.raises(ConfigurationError, match=f"{mirror} has no wheel of it for.*Install uv on the host"):

@@ -200,7 +200,8 @@ def _download(index: str) -> bytes:
     name = rf"uv-(?P<version>\d+(?:\.\d+)*)-py3-none-{system}[^\"]*_{platform.machine()}\.whl"
     pattern = rf'href="(?P<address>[^"]*{name})(?:#sha256=(?P<checksum>\w+))?'
     with urlopen(f"{index.rstrip('/')}/uv/", timeout=60) as page:
-        links = {link["version"]: link for link in re.finditer(pattern, page.read().decode())}
+        found = list(re.finditer(pattern, page.read().decode()))
+        links = {link["version"]: link for link in reversed(found)}  # a version's first wheel suits the oldest systems
         if not links:
             raise ValueError(f"{hide_password(index)} has no wheel of it for {system} on {platform.machine()}")
         version = VERSION if VERSION in links else max(links, key=lambda text: [int(part) for part in text.split(".")])
