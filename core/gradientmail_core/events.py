@@ -763,7 +763,7 @@ class TooManyNodes:
 
 @dataclass(frozen=True, slots=True)
 class NodeUnneeded:
-    """With ``split_work``: this ``node`` has been spare for a whole lease timeout, although its speed is known."""
+    """With ``split_work``: this ``node`` has been spare for a whole lease timeout, and has no trial step left."""
 
     node: str
 

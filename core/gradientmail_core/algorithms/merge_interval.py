@@ -20,6 +20,8 @@ JOINING_SHARE = 0.25
 """The time between commits, as a share of the time that a node has been joining. More would leave it older weights."""
 LONGEST_JOINING_INTERVAL = 20.0
 """The limit of that time in seconds, because a crash loses the steps since the last commit."""
+LONGEST_RESTING_INTERVAL = 120.0
+"""In seconds. A resting node may have timed an outage, and a crash loses the steps since the last commit."""
 END_STRETCH = 0.25
 """The last interval may be longer by this part, which saves a round. The end is estimated, so it can be longer yet."""
 
@@ -82,6 +84,15 @@ def choose_lone_interval(seconds_since_join: float) -> float:
     Only joining nodes need these commits, and they most likely come soon after this node has joined. So the time grows.
     """
     return min(max(seconds_since_join / 10, 1.0), 10.0)
+
+
+def choose_resting_interval(transfer_seconds: float) -> float:
+    """Return how many seconds pass between commits while one node trains, and a resting one takes this long for each.
+
+    It has to download them all, and the job's end waits for its last step. With half of its time left over, it also
+    catches up after a delay.
+    """
+    return min(2 * transfer_seconds, LONGEST_RESTING_INTERVAL)
 
 
 def choose_joining_interval(joining_seconds: float) -> float:

@@ -69,6 +69,8 @@ class RunView:
         """The bytes per second of the slowest connection of a job's other training nodes, if one has proved slow."""
         self.others_transfer_seconds = 0.0
         """The longest time that one of these nodes takes to download a merge and to upload its next update."""
+        self.resting_transfer_seconds = 0.0
+        """The longest such time among the resting nodes, while only one node trains; otherwise 0."""
         self.find_transfer_seconds: Callable[[], float] = lambda: 0.0
         """Returns that time for this node."""
         self.data_unit = ""

@@ -8,8 +8,9 @@ Special cases (Hosts):
 * A Mac stays awake during the job unless you close its lid, and connects again when it wakes.
 * ``--when-done`` doesn't run on a host that has lost the computer with the mailbox. On the host of an ``ssh://``
   mailbox, it runs only after the script has finished on your computer. Without ``--on``, it runs on the machine itself.
-* With ``--leave-if-spare``, a machine leaves for good once it has tried three steps, and has then been unneeded for two
-  minutes.
+* Once your computer has the model, a spare host that still downloads merges is stopped, so its script saves nothing.
+* With ``--leave-if-spare``, a machine leaves for good once it has been unneeded for two minutes. Before that, it tries
+  three steps, unless the job is too short for any second machine.
 """
 
 import gc
@@ -405,16 +406,22 @@ class Launch:
         return self._local.code
 
     def _let_hosts_end(self) -> None:
-        """Stop the hosts' nodes that haven't joined the run, and wait until the others have ended.
+        """Stop the hosts' nodes that haven't joined the run or only catch up, and wait until the others have ended.
 
         Nodes in the run end by themselves: one of them may have to push the model to a hub. A host whose job is still
         open after the lease timeout is stopped, and a host that stays unreachable is reported as lost.
         """
         ended_at = time.monotonic()
+        is_saved_here = any(state.has_result for state in self._local.states)
         for host in self._hosts.values():
             if host.may_train and not host.states:
                 host.lines.say("wasn't ready before the end." if host.was_reached else "wasn't reached before the end.")
-            host.stop(spares_joined=True)
+            running = [state for state in host.states if state.is_running]
+            if is_saved_here and running and all(state.only_catches_up for state in running):
+                host.lines.say("needn't load the last merges, because the model is here.")
+                host.stop(signal.SIGKILL)  # after SIGTERM, it would load them for as long as its grace lasts
+            else:
+                host.stop(spares_joined=True)
 
         while running_hosts := self._list_running_hosts():
             waited = time.monotonic() - ended_at

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.job.capacity import CLEARLY_FASTER
+from gradientmail_core.job.capacity import CLEARLY_FASTER, QUICK_MERGE_SECONDS
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Holder
@@ -93,7 +93,7 @@ async def watch_training(
         sent = find_sent() if is_late else None
         if sent is not None and sent != claims.sent:
             await claims.report_late(sent)
-        elif _has_new_speed(own, claims.assignment.holders):
+        elif _has_new_speed(own, claims.assignment.holders) or _has_slower_link(own, claims.assignment.holders):
             await claims.give_back(NO_STEPS)  # only updates this node's entry
 
 
@@ -105,3 +105,13 @@ def _has_new_speed(own: Holder, holders: Sequence[Holder]) -> bool:
     published = [holder.step_seconds for holder in holders if holder.process == own.process and holder.prefetched]
     current = own.step_seconds
     return any(max(seconds, current) > CLEARLY_FASTER * min(seconds, current) for seconds in published)
+
+
+def _has_slower_link(own: Holder, holders: Sequence[Holder]) -> bool:
+    """Return whether this node rests, and its transfers are slow and take clearly longer than ``holders`` says.
+
+    Such a node makes no claims that would correct it. It doesn't report shorter times, because the merges that were
+    spaced out for it are their usual cause.
+    """
+    published = [holder.transfer_seconds for holder in holders if holder.process == own.process and holder.is_resting]
+    return any(own.transfer_seconds > max(CLEARLY_FASTER * seconds, QUICK_MERGE_SECONDS) for seconds in published)

@@ -146,6 +146,8 @@ class OtherHolders:
         training = [holder for holder in holders if not holder.is_resting and holder.process != self._process]
         run_view.slowest_speed = min((holder.slow_speed or math.inf for holder in training), default=math.inf)
         run_view.others_transfer_seconds = max((holder.transfer_seconds for holder in training), default=0.0)
+        resting = [holder.transfer_seconds for holder in holders if holder.is_resting]
+        run_view.resting_transfer_seconds = max(resting, default=0.0) if len(holders) - len(resting) == 1 else 0.0
         # A late node that has lost all its steps is no holder any more, but it is still late.
         is_late = dict.fromkeys(run_view.nodes.late, True) | {holder.node: holder.is_late for holder in holders}
         run_view.set_stalled(late=frozenset(node for node in is_late if is_late[node]))

@@ -139,7 +139,10 @@ class JobPace:
         Unlike the advice about spare nodes, this can't be withdrawn, so it must have held for long.
         """
         now = self._host.clock.now()
-        is_known = capacity.measures.delay and self.claims.trained >= capacity.rules.trial_steps
+        if capacity.is_for_one_node:  # such a job has no trial steps
+            is_known = capacity.step_seconds > 0
+        else:
+            is_known = capacity.measures.delay > 0 and self.claims.trained >= capacity.rules.trial_steps
         if not (self.claims.is_resting and is_known and self._host.node in capacity.find_spare_nodes()):
             self._unneeded_at = None
         elif self._unneeded_at is None:

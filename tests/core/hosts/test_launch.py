@@ -7,6 +7,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -297,6 +298,35 @@ def test_spare_host_leaves_and_this_computer_stays(lab, user):
 
     assert "because the job doesn't need it" in command.finish() and "All 100 steps are merged" in command.output
     assert not lab.find_leftovers()
+
+
+LAGGING_SPARE_HOST = """
+    if session.node.startswith("gpu"):
+        if os.environ["HAS_TASK"] == "True":
+            assert gm.is_first("upload", mailbox=session.mailbox_url)
+        session._host.emit(gm.events.TooManyNodes(2, (session.node,), 100, 20.0))
+        while os.path.exists("slow"):
+            time.sleep(0.1)
+    for sample in"""
+
+
+@pytest.mark.parametrize("has_task", [False, True])
+def test_end_waits_for_a_spare_host_only_if_it_has_a_task(lab, user, has_task):
+    host = lab.add("gpu")
+    user.write("train.py", (user.project / "train.py").read_text().replace("\n    for sample in", LAGGING_SPARE_HOST))
+    user.hold()
+    flags = ["--on", "gpu", *PYTHON, "--env", "HAS_TASK", "--when-done", "touch done"]
+    command = user.run(*flags, *TRAIN, HAS_TASK=str(has_task))
+    command.wait_for("gpu: has joined", "trained 2")
+    user.let_go(None)
+    if has_task:
+        command.wait_until((user.project / "out" / "result.json").exists)
+        time.sleep(3)
+        user.let_go("gpu")
+
+    output = command.finish()
+    assert ("gpu: finished" in output) == has_task and ("gpu: needn't load" in output) != has_task
+    assert (host.home / "done").exists() and not lab.find_leftovers()
 
 
 def test_host_that_was_left_out_is_named_at_the_end(lab, user):

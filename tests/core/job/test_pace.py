@@ -193,6 +193,43 @@ async def test_resting_node_finishes_a_job_with_few_merges_after_a_crash(loop):
     assert set(cluster.steps) == set(range(120))
 
 
+async def test_second_node_may_leave_a_job_with_few_merges(loop):
+    cluster = Cluster(loop, 150)
+    nodes = dict(zip("ab", start_pair(cluster, "link"), strict=True))
+    await wait_until_done(nodes.values())
+
+    unneeded = [name for name, node in nodes.items() for _, event in node.events if isinstance(event, NodeUnneeded)]
+    assert unneeded == [min("ab", key=cluster.count)]
+
+
+def count_bytes(key, body):
+    """Let each update and each merge weigh 60 MB."""
+    return 60_000_000 if key.startswith(("live/deltas/", "blobs/")) else len(body)
+
+
+@pytest.mark.parametrize("prefetched", [0, 2])
+async def test_resting_node_on_a_slow_link_keeps_up_with_the_only_one_that_trains(loop, prefetched):
+    seconds = 10.0  # of one transfer
+    cluster = Cluster(loop, 400)
+    options = {"rest_seconds": 0.5, "scale": 60e6 / ToyModel().schema.elements, "prefetched": prefetched}
+    near = cluster.start("near", uploader=PayloadUploader(1e9, is_measured=True), **options)
+    await asyncio.sleep(40)
+    far = cluster.start("far", uploader=PayloadUploader(1e6, is_measured=True), **options)
+    await asyncio.sleep(3)
+    cluster.stores["far"].network = NetworkConditions(latency=0.03, bandwidth=60e6 / seconds)
+    cluster.stores["far"]._simulated_size = count_bytes
+    while cluster.count("near") < 399:
+        await asyncio.sleep(0.1)
+    trained_at = loop.time()
+    await near.task
+    waited = loop.time() - trained_at
+    await far.task
+
+    assert waited < 4 * seconds
+    assert cluster.steps == list(range(400))
+    assert [step.position for name, step in cluster.trained if name == "far"] == [400]
+
+
 async def test_rate_of_a_whole_model_warms_up_in_the_first_tenth(loop):
     cluster = Cluster(loop, 400)
     await wait_until_done(start(cluster, [4.0, 4.0], latency=0.03).values())

@@ -15,6 +15,7 @@ from gradientmail_core.algorithms.job_rhythm import estimate_request_seconds
 from gradientmail_core.algorithms.merge_interval import (
     choose_joining_interval,
     choose_lone_interval,
+    choose_resting_interval,
     count_busy_seconds,
 )
 from gradientmail_core.diloco.aggregator.collector import SnapshotCollector
@@ -356,7 +357,7 @@ class Aggregator:
 
         Returns:
             The limit that the budget sets, and the limit that the load on connection and processor sets. A node that is
-            alone raises the second one, because only joining nodes need its commits.
+            the only one to train raises the second one, because only joining and resting nodes need its commits.
         """
         run_view = self._run_view
         learners = run_view.nodes.live_learners()
@@ -372,6 +373,7 @@ class Aggregator:
         busy_seconds = count_busy_seconds(
             link_seconds, work_seconds, spares_processor=is_alone or self._host.trains_on_cpu
         )
+        busy_seconds = max(busy_seconds, choose_resting_interval(run_view.resting_transfer_seconds))
         if is_alone:
             busy_seconds = max(busy_seconds, choose_lone_interval(self._host.clock.now() - self._state.joined_at))
             busy_seconds = max(busy_seconds, choose_joining_interval(self._state.count_slow_join_seconds()))

@@ -30,7 +30,9 @@ class NodeState:
         has_joined: Whether it has joined a run.
         has_left: Whether it has left the run that it joined last.
         is_job_open: Whether it has joined a shared job, and hasn't reported that all steps are done.
-        is_unneeded: Whether it has reported that the job has no use for this node.
+        is_spare: Whether the latest advice says that the user can give this node back.
+        is_unneeded: Whether it has reported that the job has no use for this node, for good.
+        has_task: Whether it has taken on a task for all machines, such as pushing the model to a hub.
         is_released: Whether it was stopped because the job doesn't need it.
         is_stopped: Whether it was told to stop, instead of ending by itself.
         steps: The steps that it has reported as trained, also before restarts.
@@ -54,7 +56,9 @@ class NodeState:
     has_joined: bool = False
     has_left: bool = False
     is_job_open: bool = False
+    is_spare: bool = False
     is_unneeded: bool = False
+    has_task: bool = False
     is_released: bool = False
     is_stopped: bool = False
     steps: int = 0
@@ -78,6 +82,11 @@ class NodeState:
     def has_result(self) -> bool:
         """Whether the script has ended normally, with the job's final model."""
         return self.code == 0 and self.has_joined and not self.is_job_open and not self.is_stopped
+
+    @property
+    def only_catches_up(self) -> bool:
+        """Whether the script, once another machine has the result, only downloads merges that nobody needs there."""
+        return self.is_spare and self.is_job_open and not self.has_task
 
     @property
     def was_signalled(self) -> bool:

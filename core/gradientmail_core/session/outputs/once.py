@@ -10,6 +10,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import digest
+from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.admin.download import open_read_only
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
 
@@ -28,7 +29,10 @@ class Once:
 
     async def take(self, host: Host) -> bool:
         """Try to claim the task. Return True for the one caller that gets it, and False for all others."""
-        return isinstance(await create_once(host.mailbox, host.clock, self.key, secrets.token_hex().encode()), Created)
+        result = await create_once(host.mailbox, host.clock, self.key, secrets.token_hex().encode())
+        if is_taken := isinstance(result, Created):
+            report(has_task=True)  # so that the launcher waits for this script
+        return is_taken
 
     async def is_taken(self, host: Host) -> bool:
         """Return whether any machine has claimed the task."""

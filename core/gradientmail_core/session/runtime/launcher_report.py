@@ -10,6 +10,7 @@ from gradientmail_core.events import (
     RunJoined,
     SessionSummary,
     SnapshotPublished,
+    TooManyNodes,
 )
 from gradientmail_core.script_hosts.reports import report
 
@@ -26,16 +27,20 @@ class LauncherReport:
     def __init__(self, splits_work: bool) -> None:
         self._splits_work = splits_work
         self._reported_steps = 0
+        self._node = ""
 
     def __call__(self, event: Event) -> None:
         """Append a line to the launcher's report file if ``event`` changes the node's status or its count of steps."""
         match event:
             case RunJoined():
-                report(arguments=sys.argv[1:], name=event.node)
+                self._node = event.node
+                report(arguments=sys.argv[1:], name=event.node, is_spare=False)
                 report(has_joined=True, has_left=False, is_job_open=self._splits_work, is_unneeded=False)
             case SnapshotPublished(fragment=0) | GossipRoundFinished():
                 self._reported_steps += event.steps
                 report(steps=event.steps)
+            case TooManyNodes(prefers_speed=False):
+                report(is_spare=self._node in event.spare)
             case NodeUnneeded():
                 report(is_unneeded=True)
             case JobSummary():
