@@ -5,12 +5,14 @@ each step of this node, as if that were a whole epoch. For the steps of other no
 hooks, the logs, the evaluations and the saves run.
 """
 
+import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Final, cast
 
+from accelerate.utils import broadcast_object_list
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
@@ -246,8 +248,23 @@ class TrainerJob(JobLoop):
 
         self._move_to(self.driver.position)
         self._trainer.control.should_training_stop = True
+        if not self.driver.has_trained and self.driver.position == self._job.steps:
+            self._save_missing_last_checkpoint()
         self._training.conclude()
         return None
+
+    def _save_missing_last_checkpoint(self) -> None:
+        """On a node that has trained nothing, write the checkpoint of the job's last step, unless it exists.
+
+        It is the only result of many scripts, and others load the newest checkpoint. Older ones aren't deleted for it.
+        """
+        args = self._trainer.args
+        folder = os.path.join(args.output_dir or ".", f"checkpoint-{self._job.steps}")
+        (exists,) = broadcast_object_list([os.path.isdir(folder)])
+        if args.save_strategy in ("steps", "epoch") and not exists:
+            self._trainer.control.should_save = True
+            with replacing(args, save_total_limit=None, push_to_hub=False):
+                self._finish_followed_step()
 
     def _begin_step(self, turn: Train) -> list[object]:
         """Set the trainer's counters, schedule and accumulation for a step of this node, and return its batches."""

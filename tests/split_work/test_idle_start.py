@@ -276,3 +276,20 @@ def test_finished_trainer_changes_no_file(tmp_path, script):
 
     assert files.items() <= read_files("out").items()
     assert hidden and all(name in output and "safetensors" not in name for name in hidden)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("saving", ['save_strategy="epoch"', "save_steps=2"])
+def test_trainer_after_the_end_writes_the_last_checkpoint_and_can_go_on_from_it(tmp_path, saving):
+    script = TRAINER.replace("max_steps=4", f"max_steps=4, {saving}")
+    finish(fork(tmp_path, script))
+    weights = Path("out/checkpoint-4/model.safetensors").read_bytes()
+    shutil.rmtree("out")
+    Path("out/checkpoint-1").mkdir(parents=True)
+
+    finish(fork(tmp_path, script.replace("max_steps=4", "max_steps=4, save_total_limit=1")))
+    assert Path("out/checkpoint-4/model.safetensors").read_bytes() == weights and Path("out/checkpoint-1").exists()
+
+    longer = script.replace("max_steps=4", "max_steps=6").replace("train()", "train(resume_from_checkpoint=True)")
+    [output] = finish(fork(tmp_path, longer))
+    assert "trained 2 " in output and "All 6 steps are merged" in output
