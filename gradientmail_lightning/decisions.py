@@ -167,6 +167,16 @@ class TrainerDecisions:
             with self.showing(end):
                 self._end_epoch(end)
 
+    def save_last_step(self) -> None:
+        """Let the ``ModelCheckpoint`` callbacks that monitor no metric save the job's last step, if they lack it.
+
+        This is for a node that has trained nothing. That file is the only result of many scripts.
+        """
+        for callback in get_callbacks(self._trainer):
+            if is_a(callback, "ModelCheckpoint") and not is_monitoring(callback):
+                with self.showing(self.steps):
+                    internals.save_if_missing(self._trainer, callback)
+
     def _find_next_end(self) -> int:
         """Return the last step of the first epoch whose end wasn't handled yet, or the job's last step if sooner."""
         return min(Interval(self.epoch_steps).last_until(self.reached["epoch"]) + self.epoch_steps, self.steps)

@@ -434,6 +434,13 @@ def save_if_best(trainer: "Trainer", callback: Any) -> None:
     callback._save_last_checkpoint(trainer, metrics)
 
 
+def save_if_missing(trainer: "Trainer", callback: Any) -> None:
+    """Let a ``ModelCheckpoint`` save the current step unless it has that file. It deletes no older file for it."""
+    if not callback.file_exists(callback.format_checkpoint_name(callback._monitor_candidates(trainer)), trainer):
+        with replacing(callback, _remove_checkpoint=do_nothing):
+            save_if_best(trainer, callback)
+
+
 def without_ranking(callback: object) -> AbstractContextManager[None]:
     """Return a context in which a ``ModelCheckpoint`` neither saves nor ranks its best files."""
     return replacing(callback, _save_topk_checkpoint=do_nothing)

@@ -288,6 +288,8 @@ class TrainerJob(JobLoop):
         if not self.driver.wait_for_step():  # a checkpoint of the last step still has the end of its epoch to come
             self._trainer.should_stop |= self.driver.position != self._resumed_at or self.driver.stop_step is not None
         self._skip_to_job()
+        if self._trainer.should_stop and self._position == self._job.steps:
+            self.decisions.save_last_step()
         self.hooks.throw_epoch_switches()
 
         adapter = self._access.adapter

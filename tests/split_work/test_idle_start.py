@@ -293,3 +293,23 @@ def test_trainer_after_the_end_writes_the_last_checkpoint_and_can_go_on_from_it(
     longer = script.replace("max_steps=4", "max_steps=6").replace("train()", "train(resume_from_checkpoint=True)")
     [output] = finish(fork(tmp_path, longer))
     assert "trained 2 " in output and "All 6 steps are merged" in output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", ["", "save_last=True", "every_n_train_steps=2, monitor='step', mode='max'"])
+def test_lightning_after_the_end_writes_the_last_checkpoint_and_can_go_on_from_it(tmp_path, options):
+    callbacks = f"callbacks=[lightning.pytorch.callbacks.ModelCheckpoint({options})]"
+    script = LIGHTNING.replace("logger=False", f"logger=False, {callbacks}")
+    last = Path("out/checkpoints/epoch=1-step=8.ckpt")
+    finish(fork(tmp_path, script))
+    names, stock = sorted(os.listdir(last.parent)), torch.load(last)
+    shutil.rmtree("out")
+
+    finish(fork(tmp_path, script))
+    assert sorted(os.listdir(last.parent)) == names
+    for key in ("state_dict", "epoch", "global_step"):
+        torch.testing.assert_close(torch.load(last)[key], stock[key], rtol=0, atol=0)
+
+    longer = script.replace("max_epochs=2", "max_epochs=3").replace("1)))", f"1)), ckpt_path={str(last)!r})")
+    [output] = finish(fork(tmp_path, longer))
+    assert "trained 4 " in output and "All 12 steps are merged" in output
