@@ -21,7 +21,9 @@ def job(job):
 
 
 @pytest.mark.parametrize("plugin", TORCH_TRAINERS)
-def test_nodes_in_one_directory_act_and_unfreeze_at_the_stock_steps(job):
+def test_nodes_in_one_directory_act_and_unfreeze_at_the_stock_steps(job, monkeypatch):
+    # A third node that rests may get its first step only after the unfreezing, and then counts as a late one.
+    monkeypatch.setenv("GRADIENTMAIL_PREFER", "speed")
     job.configure(hooks=["Awaiting"], unfreezes_inside_at=10, kept_checkpoints=1)
     a, b, c = job.run_fleet(a={}, b={}, c={})
 
