@@ -257,6 +257,7 @@ class TrainerJob(JobLoop):
         """On a node that has trained nothing, write the checkpoint of the job's last step, unless it exists.
 
         It is the only result of many scripts, and others load the newest checkpoint. Older ones aren't deleted for it.
+        Its optimizer has made no step here, so a longer training that resumes from it begins with a cold one.
         """
         args = self._trainer.args
         folder = os.path.join(args.output_dir or ".", f"checkpoint-{self._job.steps}")

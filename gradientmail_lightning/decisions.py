@@ -170,7 +170,8 @@ class TrainerDecisions:
     def save_last_step(self) -> None:
         """Let the ``ModelCheckpoint`` callbacks that monitor no metric save the job's last step, if they lack it.
 
-        This is for a node that has trained nothing. That file is the only result of many scripts.
+        This is for a node that has trained nothing. That file is the only result of many scripts. Its optimizer has
+        made no step here, and Lightning writes 0 into its name for a metric that this node lacks.
         """
         for callback in get_callbacks(self._trainer):
             if is_a(callback, "ModelCheckpoint") and not is_monitoring(callback):
