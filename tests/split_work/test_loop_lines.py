@@ -472,6 +472,34 @@ def test_counter_waits_for_a_run_that_is_behind_the_checkpoint(tmp_path):
     assert late.seen == [7, 7, 7, 8, 9, 10]
 
 
+@pytest.mark.parametrize("start", [2 * EPOCH, 2 * EPOCH + 1, 3 * EPOCH])
+@pytest.mark.parametrize("every", [None, EPOCH])
+def test_machine_with_its_own_checkpoint_passes_the_best_model_on(tmp_path, every, start):
+    def loop(machine, best=math.inf):
+        data = "abc" if every else "abcd"
+        loader = machine.session.split(data, steps=5 * EPOCH, epochs=7, best="best", every=every)
+
+        def validate(step):
+            nonlocal best
+            if SCORES[step // EPOCH - 1] < best:
+                best = SCORES[step // EPOCH - 1]
+                machine.save("best.pt")
+
+        for epoch in loader.epochs(1):
+            for _ in loader:
+                machine.step(loader)
+                if every and loader.position % every == 0:
+                    validate(loader.position)
+            if not every:
+                validate(epoch * EPOCH)
+
+    Machine(tmp_path, leaves_at=start + 1, start_step=0).run(loop)
+    resumed = Machine(tmp_path, leaves_at=4 * EPOCH + 2, start_step=start).run(loop, min(SCORES[:2]))
+    late = Machine(tmp_path, "b", start_step=0).run(loop)
+
+    assert late.best == resumed.best == -2 * EPOCH
+
+
 @pytest.mark.parametrize("every", [None, EPOCH])
 def test_loop_that_names_no_score_loses_no_best_model(tmp_path, every):
     def loop(machine):

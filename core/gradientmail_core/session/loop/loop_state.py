@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from gradientmail_core.adapters.data.batch_source import Ranks
-from gradientmail_core.adapters.plain_values import encodings_differ
+from gradientmail_core.adapters.plain_values import encode_value, encodings_differ
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import logger
 from gradientmail_core.protocol.decision_log import Monitor, Result
@@ -135,7 +135,9 @@ class LoopState:
         validated = None if newest is None else newest.values.get(VALIDATED)
         if isinstance(validated, int):
             self.validated = max(start, min(validated, reached))
+        checkpoint_best: dict[str, Best] = {}
         if newest is not None and newest.step <= start:
+            checkpoint_best = self._find_checkpoint_best(newest, start)
             newest = None
         if newest is not None:
             self._adopt_state(newest.values)
@@ -158,7 +160,22 @@ class LoopState:
             self._schedules.adopt_plateaus(newest.values.get(RATES))
 
         self._missed = self._find_missed()
+        self._best |= checkpoint_best  # the script has saved these models before, so they aren't missed
         return first_step
+
+    def _find_checkpoint_best(self, stored: Kept, start: int) -> dict[str, Best]:
+        """Return the validations that set the best scores in the loop's own checkpoint, which has ``start`` steps.
+
+        A checkpoint has only the scores. Without their steps, this machine would store a state that names no best
+        model, and later machines would save none. A ``stored`` state from before the checkpoint counts only for the
+        scores that haven't changed since.
+        """
+        scores = self._encoded_values
+        return {
+            name: best
+            for name, best in self._parse_best(stored.values).items()
+            if stored.step == start or not encodings_differ(scores[name], encode_value(stored.values.get(name)))
+        }
 
     @property
     def missed(self) -> Best | None:
@@ -359,13 +376,18 @@ class LoopState:
         """Write stored values into the script's kept variables, and take over the best steps if they are among them."""
         self._variables.write(self._names.kept, values)
         self._encoded_values = self._variables.describe(self._names.kept)
-        described = values.get(BEST)
-        if isinstance(described, dict):
-            self._best = {}
+        if isinstance(values.get(BEST), dict):
+            self._best = self._parse_best(values)
+
+    def _parse_best(self, values: dict[str, Any]) -> dict[str, Best]:
+        """Return the validation that last changed each best score, as far as these stored values name one."""
+        found = {}
+        if isinstance(described := values.get(BEST), dict):
             for name in self._names.best:
                 match described.get(name):
                     case [int(step), float(began_at)]:
-                        self._best[name] = Best(step, began_at)
+                        found[name] = Best(step, began_at)
+        return found
 
 
 def _choose_newest(*states: Kept | None) -> Kept | None:
