@@ -1,11 +1,14 @@
 """Collects the special cases that modules describe for users, for ``reference/special-cases.md``.
 
 A module's docstring may end with a line ``Special cases (TOPIC):`` and a list. Each item must make sense by itself.
+
+    python -m docs.special_cases [TOPIC]    print the cases of one topic, or of all
 """
 
 import ast
 import re
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from docs.messages import PACKAGES
@@ -55,3 +58,21 @@ def find_special_cases(folders: Iterable[Path] = PACKAGES) -> dict[str, list[str
 def render_special_cases() -> str:
     """Return all special cases as Markdown, with a heading for each topic."""
     return "\n\n".join(f"## {topic}\n\n" + "\n".join(lists) for topic, lists in find_special_cases().items())
+
+
+def main(words: Sequence[str]) -> int:
+    """Print the special cases of the topic that ``words`` name, or all of them. Returns the exit code."""
+    if not words:
+        print(render_special_cases())
+        return 0
+    wanted = " ".join(words)
+    for topic, lists in find_special_cases().items():
+        if topic.casefold() == wanted.casefold():
+            print(*lists, sep="\n")
+            return 0
+    print(f"There is no topic {wanted!r}. Choose one of: {', '.join(TOPICS)}.", file=sys.stderr)
+    return 2
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -54,6 +54,16 @@ def test_every_topic_has_special_cases() -> None:
     assert [topic for topic, cases in find_special_cases().items() if not cases] == []
 
 
+def test_special_cases_can_be_printed_without_any_package() -> None:
+    def show(*words: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-S", "-m", "docs.special_cases", *words]
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert show("hugging", "face").stdout.startswith(find_special_cases()["Hugging Face"][0])
+    assert "## Hosts" in show().stdout
+    assert (unknown := show("Hots")).returncode == 2 and "Hosts, Failures" in unknown.stderr
+
+
 def test_special_cases_of_an_unknown_topic_are_reported(tmp_path: Path) -> None:
     (tmp_path / "module.py").write_text('"""Does a thing.\n\nSpecial cases (Hots):\n\n* A case.\n"""\n')
     with pytest.raises(ValueError, match=r"module\.py.*Hosts"):

@@ -259,9 +259,9 @@ class SessionSummary:
         merges = ceil_div(self.merges, self.fragments)
         shared = ceil_div(self.shared_merges, self.fragments)
         lone = ceil_div(self.shared_merges + self.lone_merges, self.fragments) - shared
-        alone = f" For {lone:,}, no other machine was training." if shared and lone else ""
+        alone = f" For {count_of(lone, 'merge')}, no other machine was training." if shared and lone else ""
         if shared and (early := merges - shared - lone) > 0:
-            alone += f" For {early:,}, only one machine's update was ready."
+            alone += f" For {count_of(early, 'merge')}, only one machine's update was ready."
         text = (
             f"{count_of(merges, 'merge')}, {shared:,} of them with other machines.{alone} "
             f"Training paused for {format_duration(self.waited_seconds)} in all. "

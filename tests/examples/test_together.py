@@ -89,7 +89,7 @@ def test_nodes_merge_and_explain_their_lone_rounds(name: str, tmp_path: Path) ->
     for number in range(2):
         log = " ".join((tmp_path / f"{number}.log").read_text().split())
         [numbers] = re.findall(
-            rf"{N} merges?, {N} of them with other machines\.(?: For {N}, no other machine was training)?", log
+            rf"{N} merges?, {N} of them with other machines\.(?: For {N} merges?, no other machine was training)?", log
         )
         merges, shared, lone = (int(number.replace(",", "") or 0) for number in numbers)
         print(f"node {number}: {merges} merges, {shared} with the other node, {lone} explained by its absence")

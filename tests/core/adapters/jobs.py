@@ -13,6 +13,7 @@ class Steps:
         self.steps, self.orders, self.current = list(steps), orders, 0
         self.compares_data = self.has_jumped = True
         self.progress = Progress(NO_STEPS, NO_STEPS, 0, has_company=True)
+        self.warnings = []
 
     def upcoming(self):
         return iter(self.steps[self.current :])
@@ -28,6 +29,9 @@ class Steps:
 
     def rest(self):
         return True
+
+    def warn(self, text):
+        self.warnings.append(text)
 
     def read(self, source):
         """Return the batches of each step."""

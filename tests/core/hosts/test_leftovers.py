@@ -100,7 +100,7 @@ def test_small_files_are_fetched_and_large_ones_named(slot, capsys):
     assert read_fetched("log.txt") == read_fetched("beside.txt") == [b"first", b"second"]
     assert Path(fetched.split()[-1], "empty").exists() and Path("log.txt").read_bytes() == b"1"
     assert "not fetched: out/model (4 kB)" in rest and len(list(Path(rest.split()[-1]).rglob("model"))) == 2
-    assert "stays there for the next start. To remove it: gradientmail clean --on gpu --host-folder" in size
+    assert "for the next start. To remove what no other project uses: gradientmail clean --on gpu --host-folder" in size
     assert not list((slot.root / "set-aside").rglob("log.txt"))
 
 
@@ -290,7 +290,7 @@ def test_files_come_back_after_ctrl_c_and_the_printed_command_cleans(lab, user):
     assert "a job is using" in user.run("--on", "gpu", command="clean").finish(1)
     command.process.send_signal(signal.SIGINT)
 
-    (advice,) = re.findall("stays there for the next start. To remove it: (.*)", command.finish(130))
+    (advice,) = re.findall("stays there for the next start. To remove .*?: (.*)", command.finish(130))
 
     assert len(list(user.project.glob(".gradientmail/hosts/gpu/*/samples.txt"))) == 1 and not lab.find_leftovers()
     assert "gpu: removed" in user.start(*shlex.split(advice)).finish() and not os.listdir(host.home)

@@ -196,8 +196,8 @@ def test_whole_output_of_a_launched_job(lines, monkeypatch):
         "GradientMail: Machine b joined.",
         "GradientMail: First merge: 2 machines took part.",
         "GradientMail: This machine trained 104 of the 200 steps of the job (52%). All 200 took 61 s. Twice as fast.",
-        "GradientMail: 8 merges, 7 of them with other machines. For 1, only one machine's update was ready. Training "
-        "paused for 0 s in all. 2 kB sent, 30 kB received.",
+        "GradientMail: 8 merges, 7 of them with other machines. For 1 merge, only one machine's update was ready. "
+        "Training paused for 0 s in all. 2 kB sent, 30 kB received.",
     ]
 
 
@@ -255,11 +255,11 @@ def test_node_that_only_gets_the_model_counts_no_merges(lines):
 @pytest.mark.parametrize(
     ("lone", "rest"),
     [
-        (26, "For 26, no other machine was training. Training"),
-        (25, "For 25, no other machine was training. For 1, only one machine's update was ready. Training"),
-        (0, "For 26, only one machine's update was ready. Training"),
+        (26, "For 26 merges, no other machine was training."),
+        (25, "For 25 merges, no other machine was training. For 1 merge, only one machine's update was ready."),
+        (0, "For 26 merges, only one machine's update was ready."),
     ],
 )
 def test_merges_without_company_are_explained(lone, rest):
     summary = replace(IDLE, steps=9, merges=70, shared_merges=44, lone_merges=lone)
-    assert f"70 merges, 44 of them with other machines. {rest} paused" in str(summary)
+    assert f"70 merges, 44 of them with other machines. {rest} Training paused" in str(summary)

@@ -126,6 +126,9 @@ class JobSteps(Protocol):
             False if the job is complete.
         """
 
+    def warn(self, text: str) -> None:
+        """Show a warning in this process's output, and on the terminal of a launcher. One process may call it alone."""
+
 
 class BatchSource:
     """Base class that supplies the batches of any step of a shared job, the same ones on every node.

@@ -3,6 +3,7 @@
 import hashlib
 import itertools
 import logging
+import math
 import random
 import sys
 import time
@@ -36,6 +37,8 @@ logger = logging.getLogger("gradientmail")
 
 CATCH_UP_SECONDS: Final = 1.0
 """How long a late node reads before it looks where the job is now. If it gets there sooner, it has caught up."""
+SLOW_CATCH_UP_SECONDS: Final = 30.0
+"""After reading for this long, a late node says why it doesn't train. By then, a user who saw it join wonders."""
 
 
 class Turn(dict[str, list[Any]]):
@@ -137,12 +140,23 @@ class StreamSource(BatchSource):
         return self._ranks.run_on_rank_zero(lambda: work(self._dataset))
 
     def catch_up(self, job: JobSteps) -> None:
-        """Skip through the stream to the job's unclaimed steps, while this node rests and the others train."""
+        """Skip through the stream to the job's unclaimed steps, while this node rests and the others train.
+
+        Warns once if that takes long: a node that reads no faster than the others train never gets there.
+        """
+        warns_at = time.monotonic() + SLOW_CATCH_UP_SECONDS
         while True:
             progress = job.find_progress()
             is_behind = progress.has_company and self._next_step < progress.front
             if not is_behind or not job.rest():
                 return
+            if time.monotonic() > warns_at and self._ranks.rank == 0:
+                warns_at = math.inf
+                job.warn(
+                    "This machine doesn't train yet, because it must first read all earlier batches. It has reached "
+                    f"step {self._next_step:,}, and the others step {progress.front:,}. If making a batch takes as "
+                    "long as training it, it never catches up. Then prepare the data before the training."
+                )
             if self._read_until(job.find_progress().front, job, CATCH_UP_SECONDS):
                 return
 

@@ -80,7 +80,7 @@ class Leftovers:
             command = self.format_command(has_python=usage["has_python"])
         except (GradientMailError, OSError, ValueError, LookupError, TypeError):  # also for a reply that makes no sense
             return False
-        self._lines.say(f"{size} stays there for the next start. To remove it: {command}")
+        self._lines.say(f"{size} stays there for the next start. To remove what no other project uses: {command}")
         return True
 
     def fetch(self, outputs: Outputs, chosen: Sequence[Output], call_bytes: int = CALL_BYTES) -> set[Output]:

@@ -28,5 +28,5 @@ def add_script_hints(text: str, command: str, about: str = "") -> str:
         arguments = ", ".join(f"{_OPTIONS[flag]}=..." for flag in host_flags)
         text += f" (In your script, that is on=Hosts(NAMES, {arguments}).)"
     if "--on" in flags and command:
-        text += f" The command there is: {command}"
+        text += f" In the same folder and environment, the command is: {command}"
     return text

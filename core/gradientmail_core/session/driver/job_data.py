@@ -16,7 +16,7 @@ from gradientmail_core.adapters.data.random_states import (
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.events import StepAgreed
+from gradientmail_core.events import StepAgreed, logger
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.shard_division import Readers
 from gradientmail_core.job.shard_log import STEPS_AHEAD, ShardLog
@@ -30,6 +30,7 @@ from gradientmail_core.protocol.shard_records import Dealt, Request, Span
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.step_shape import STEP, StepShape, check_step
 from gradientmail_core.protocol.trainer_profile import MLX, PYTORCH
+from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.runtime.training_thread import Waiting
 from gradientmail_core.utils.polling import PAID
 
@@ -316,6 +317,11 @@ class JobData:
     def rest(self) -> bool:
         """Publish what was trained, wait a moment for merges, and load them. Return False if the job is complete."""
         return bool(self._on_leader(NodeData.rest))
+
+    def warn(self, text: str) -> None:
+        """Show a warning in this process's output, and on the terminal of a launcher."""
+        logger.warning("GradientMail: %s", text)
+        report(warning=text)
 
 
 def _parse(name: str, text: str) -> Json:

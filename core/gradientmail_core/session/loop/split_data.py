@@ -9,6 +9,7 @@ Special cases (Your own loop):
   epoch's border may be trained in the next or the previous one.
 * Between two epochs, ``for batch in loader`` reads all the data, so that you can score it.
 * If the loop validates before its optimizer's step, or names nothing in ``split``, each machine scores its own weights.
+* The closing line's count of evaluations may lack those that a machine made before a second one joined.
 * A step for leftover batches after an epoch changes nothing while several machines validate the same model.
 * A late machine repeats the best epoch with one step. Files that the disk has from that epoch or a later one stay as
   they are. After a kill, ``split`` puts them back, if you start in the same working directory.

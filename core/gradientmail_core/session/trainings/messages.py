@@ -75,7 +75,8 @@ def describe_new_training(choice: TrainingChoice, rival: TrainingRecord | None) 
     if progress.is_empty or not is_launched():
         return text
     text += " That one had finished." if progress.is_over else ""
-    text += " The mailbox keeps it, in case you undo the change. But your script may overwrite its saved files."
+    text += " The previous training stays stored, in case you undo the change."
+    text += " But your script may overwrite the files that it saved then."
     if SIZE in choice.find_differences(rival):
         return text
     goal = "get its finished model" if progress.is_over else "continue from that progress"

@@ -89,7 +89,7 @@ def _format_settings(settings: Mapping[str, object]) -> Iterator[str]:
     if isinstance(preset := settings.get("preset"), dict):
         yield f"preset {preset.get('name')}"
     if settings.get("sync_every") == 0:
-        yield "merged as often as it pays"
+        yield "the interval between merges is chosen automatically"
     defaults = DiLoCo().shared_settings()
     for name in SHOWN_SETTINGS:
         if (value := settings.get(name)) and value != defaults[name]:

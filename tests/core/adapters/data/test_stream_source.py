@@ -1,10 +1,11 @@
 import random
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from gradientmail_core.adapters.data import kept_data
+from gradientmail_core.adapters.data import kept_data, stream_source
 from gradientmail_core.adapters.data.batch_source import Ranks
 from gradientmail_core.adapters.data.stream_source import (
     SequenceSource,
@@ -79,7 +80,25 @@ def test_late_node_reads_up_to_the_free_steps_first():
     source, job = open_counted(reads := []), Steps([], {})
     job.progress = replace(job.progress, front=70)
     source.catch_up(job)
-    assert len(reads) == 70
+    assert len(reads) == 70 and not job.warnings
+
+
+def test_node_that_reads_no_faster_than_the_others_train_says_so_once(monkeypatch):
+    now = SimpleNamespace(seconds=0)
+    monkeypatch.setattr(stream_source, "time", SimpleNamespace(monotonic=lambda: now.seconds))
+    job = Steps([], {})
+    job.progress = replace(job.progress, front=20)
+
+    def read_slowly(_):
+        while True:
+            now.seconds += 1
+            job.progress = replace(job.progress, front=min(20 + now.seconds, 100))
+            yield now.seconds
+
+    StreamSource(read_slowly, 1, Ranks()).catch_up(job)
+
+    [warning] = job.warnings
+    assert "It has reached step 32, and the others step 52." in warning
 
 
 def test_what_steps_draw_leaves_the_stream_alone():
