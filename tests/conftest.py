@@ -12,6 +12,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -71,6 +72,13 @@ def pytest_configure() -> None:
     if os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > ROOM_BYTES:
         may_execute = not os.statvfs(MEMORY).f_flag & os.ST_NOEXEC
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", MEMORY if may_execute else "")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_arguments() -> Iterator[None]:
+    """Give the tests the command line of a worker of ``pytest -n``. A training would take pytest's for its own."""
+    with mock.patch.object(sys, "argv", ["-c"]):
+        yield
 
 
 def pytest_sessionstart() -> None:

@@ -81,7 +81,10 @@ class ForkedPython:
     def returncode(self) -> int | None:
         """None while the program runs, and ``-N`` if signal N has ended it."""
         with _POLLING:
-            return self._process.exitcode  # type: ignore[no-any-return]  # the context is chosen at run time
+            code: int | None = self._process.exitcode
+        if code is not None:
+            atexit.unregister(self.kill)  # that would keep its two pipes open, and mlx-lm allows only 2,048 files
+        return code
 
     def poll(self) -> int | None:
         """Return ``returncode``."""

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from collections.abc import Iterable
 from pathlib import Path
@@ -40,7 +41,7 @@ ENVIRONMENT = {
 
 def name_mailbox(example: Path, mailbox: Path) -> tuple[list[str], dict[str, str]]:
     """The arguments and variables that give an example its mailbox. Those of earlier releases take an argument."""
-    if "sys.argv[1]" in example.read_text(encoding="utf-8"):
+    if re.search(r"sys\.argv\[1\]|\*sys\.argv\[1:\]", example.read_text(encoding="utf-8")):
         return [mailbox.as_uri()], {}
     return [], {"GRADIENTMAIL_MAILBOX": mailbox.as_uri(), "GRADIENTMAIL_SPLIT_WORK": "1"}
 

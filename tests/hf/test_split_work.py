@@ -87,10 +87,14 @@ def test_batch_size_search_is_warned_about(tmp_path, caplog):
 
 def test_log_after_another_nodes_step_has_the_last_gradient_norm(tmp_path):
     trainer = make_trainer(tmp_path / "out", share(tmp_path), logging_strategy="no")
+
+    class LogWithoutNorm(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 3:
+                control.should_log = True
+                log_evaluate_and_save(trainer, None, 0.0)
+
+    trainer.add_callback(LogWithoutNorm())
     trainer.train()
 
-    trainer.control.should_log = True
-    trainer._globalstep_last_logged = trainer.state.global_step - 1
-    log_evaluate_and_save(trainer, None, 0.0)
-
-    assert trainer.state.log_history[-1]["grad_norm"] > 0
+    assert trainer.state.log_history[0]["grad_norm"] > 0

@@ -2,6 +2,7 @@
 
 import functools
 import os
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch.distributed as dist
 from tests.cuda.emulation.compiled import LIBRARY
 
 COLLECTIVES = ("broadcast", "all_reduce", "reduce", "all_gather", "all_gather_into_tensor")
+RELEASE_SECONDS = 1.0  # only ends the wait if something else has taken a tensor meanwhile
 Function = Callable[..., Any]
 _GROUPS: set[dist.ProcessGroup] = set()
 
@@ -33,10 +35,23 @@ def run_collective(stock: Function, *args: Any, **options: Any) -> Any:
     arguments = (*args, *options.values())
     group = next((one for one in arguments if isinstance(one, dist.ProcessGroup)), None)
     device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
-    for tensor in filter(torch.is_tensor, arguments):
+    tensors = list(filter(torch.is_tensor, arguments))
+    for tensor in tensors:
         if is_nccl(group) and tensor.device != device:
             raise RuntimeError(f"NCCL got a tensor on {tensor.device}")
-    return stock(*args, **options)
+
+    owners = count_owners(tensors)
+    work = stock(*args, **options)
+    # Gloo's thread lets go of the tensors a moment after the call has returned. That would count as device memory.
+    deadline = time.monotonic() + RELEASE_SECONDS
+    while work is None and count_owners(tensors) > owners and time.monotonic() < deadline:
+        time.sleep(0)
+    return work
+
+
+def count_owners(tensors: list[torch.Tensor]) -> int:
+    """Return how many references keep these tensors and their memory alive."""
+    return sum(one._use_count() + torch._C._storage_Use_Count(one.untyped_storage()._cdata) for one in tensors)
 
 
 def wrap(name: str, wrapper: Function) -> None:
