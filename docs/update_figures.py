@@ -124,7 +124,8 @@ def render_prices(figures: Figures) -> str:
     ]
     head = ["trained parameters", "merged", "downloads a day", "Amazon S3, a day", "Cloudflare R2, a day"]
     setup = (
-        f"For each of {figures['nodes']} machines, with {format_number(figures, 'step_seconds', 0)} s per step and "
+        f"The figures are for one of {figures['nodes']} machines, "
+        f"with {format_number(figures, 'step_seconds', 0)} s per step and "
         f"a connection of {float(str(figures['bandwidth'])) * 8 / 1e9:g} Gbit/s.\n"
     )
     return f"{markdown_table(head, rows)}\n{setup}"
