@@ -193,6 +193,11 @@ def run_shared(
         "last_call_at": last_call,
         "last_call_in": last_training,
     }
+    call_orders = {
+        "calls_at": calls_at,
+        "calls_in": fleet.training,
+        "counts_from_start": stock.find("begin")[fleet.training].start is None,
+    }
     patience = LEASE_TIMEOUT + 2 * (time.time() - stock.events[0].time)
     machines: list[Machine] = []
 
@@ -220,14 +225,8 @@ def run_shared(
 
     with ExitStack() as stack:
         if fleet.has_partner:
-            start("partner")
-        first = start(
-            "first",
-            calls_in=fleet.training,
-            calls_at=calls_at,
-            counts_from_start=stock.find("begin")[fleet.training].start is None,
-            is_replaced=bool(fleet.signal),
-        )
+            start("partner", None, is_partner=True, **call_orders)
+        first = start("first", None, is_replaced=bool(fleet.signal), **call_orders)
         late = None
         is_late_called = False
         is_last_called = False

@@ -45,9 +45,9 @@ STEPPED = "stepped"
 STOPPED = "stopped"
 """Appears there when the machines have been told to leave the last steps to another one."""
 SLOW_SECONDS = 0.5
-"""The pause in each step between the late machine's join and its first batch.
+"""The pause in each step of a machine that could otherwise use up the late machine's steps.
 
-A full halt could withhold a merge that it needs.
+A full halt could withhold a merge that another machine needs.
 """
 POLL_SECONDS = 0.05
 
@@ -77,6 +77,8 @@ class Orders(NamedTuple):
     """Whether ``calls_at`` counts from the step at which a loop has resumed."""
     calls_in: int = 0
     """The number of trainings that the process ends before it asks for the late machine."""
+    is_partner: bool = False
+    """Whether this machine leaves that call to the first one, and only slows down until it is made."""
     is_replaced: bool = False
     """Whether this machine is stopped when it asks for the late one."""
     is_late: bool = False
@@ -122,7 +124,8 @@ class Recorder:
         self._counts_losses = True
         self._start_step = 0
         self.find_step: Callable[[], int] = lambda: 0
-        self._last_paused_step = 0
+        self._last_paused_step = 0, 0
+        """With its shift, because the counter stands still while a machine trains steps that another has left."""
         self._ended_trainings = 0
         try:
             self._file = os.open(Path(orders.folder, EVENTS), os.O_WRONLY | os.O_APPEND)
@@ -186,11 +189,10 @@ class Recorder:
         self._wait_for_late_machine(step)
         self._call_last_machine(step)
         self.note("batch", step=step, shift=self.shift, samples=samples, planned=planned)
-        if step != self._last_paused_step:
-            self._last_paused_step = step
+        if (step, self.shift) != self._last_paused_step:
+            self._last_paused_step = step, self.shift
             self.memory.measure()
-            is_ahead = (self.fleet / JOINED).exists() and not (self.fleet / STEPPED).exists()
-            time.sleep(SLOW_SECONDS if is_ahead else self.orders.pause)
+            time.sleep(SLOW_SECONDS if self._is_ahead(step) else self.orders.pause)
 
     def note_gradient(self, values: Mapping[str, object]) -> None:
         """Log a ``gradient`` event with the description that :class:`StillWeights` has made."""
@@ -251,13 +253,21 @@ class Recorder:
         """
         if self.orders.is_late:
             (self.fleet / STEPPED).touch()
-        has_reached_step = 0 < self.orders.calls_at <= step - self._start_step
-        is_due = has_reached_step and self._ended_trainings >= self.orders.calls_in
-        if is_due and not (self.fleet / CALLED).exists():
+        if self._is_call_due(step) and not self.orders.is_partner:
             self.note("call")
             self._wait_for(CALLED)
         if (self.fleet / CALLED).exists() and not self.orders.is_replaced and not self.orders.is_late:
             self._wait_for(JOINED)
+
+    def _is_call_due(self, step: int) -> bool:
+        """Return whether the job has reached the late machine's step, and that machine hasn't been called yet."""
+        has_reached_step = 0 < self.orders.calls_at <= step - self._start_step
+        is_in_training = self._ended_trainings >= self.orders.calls_in
+        return has_reached_step and is_in_training and not (self.fleet / CALLED).exists()
+
+    def _is_ahead(self, step: int) -> bool:
+        """Return whether the late machine is still to be called, or has joined and not yet trained."""
+        return self._is_call_due(step) or ((self.fleet / JOINED).exists() and not (self.fleet / STEPPED).exists())
 
     def _call_last_machine(self, step: int) -> None:
         """Before a batch near the end, ask for the last machine, and block until this one has been told to stop."""
