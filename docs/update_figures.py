@@ -124,7 +124,7 @@ def render_prices(figures: Figures) -> str:
     ]
     head = ["trained parameters", "merged", "downloads a day", "Amazon S3, a day", "Cloudflare R2, a day"]
     setup = (
-        f"The figures are for one of {figures['nodes']} machines, "
+        f"The figures are per machine, in a job of {figures['nodes']} machines, "
         f"with {format_number(figures, 'step_seconds', 0)} s per step and "
         f"a connection of {float(str(figures['bandwidth'])) * 8 / 1e9:g} Gbit/s.\n"
     )
