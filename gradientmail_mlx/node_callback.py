@@ -112,7 +112,8 @@ class NodeCallback(TrainingCallback, ABC):
             self._leave()
 
         metrics = self._node.metrics()
-        if metrics and (summary := _summarize(metrics)) != self._printed_summary:
+        # After the end, a count without the machines that have left would look like a crash.
+        if metrics and not is_last and (summary := _summarize(metrics)) != self._printed_summary:
             self._printed_summary = summary
             print(f"GradientMail: {summary}", flush=True)
         prefixed = {METRIC_PREFIX + name: value for name, value in metrics.items()}

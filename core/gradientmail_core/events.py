@@ -750,7 +750,7 @@ class TooManyNodes:
             return keep
         paying = self.nodes - len(self.spare)
         text = (f"{keep}. Now " if keep else "") + (
-            f"only {paying} of the {self.nodes} machines {'pays' if paying == 1 else 'pay'}: the job has "
+            f"only {paying} of the {self.nodes} machines {'helps' if paying == 1 else 'help'}: the job has "
             f"{self.steps:,} steps, and each machine makes about {max(self.delay, 1):.0f} during a merge. "
         )
         if self.prefers_speed:
@@ -1040,7 +1040,8 @@ class HandoverTaken:
 
     def __str__(self) -> str:
         if self.has_optimizer:
-            return f"continuing with the optimizer state that {self.predecessor} saved when it was stopped"
+            state = f"the optimizer state that {self.predecessor} saved when it was stopped"
+            return f"continuing with {state}; any machine of the job can use it"
         return f"continuing with a new optimizer state: {self.predecessor} left none to use when it was stopped"
 
 

@@ -302,6 +302,14 @@ def test_reports_contain_metrics(tmp_path, capsys):
     assert capsys.readouterr().out.count("GradientMail: 2 machines in the run\n") == 1
 
 
+def test_machines_that_leave_at_the_end_are_not_reported(tmp_path, capsys):
+    node = Node(tmp_path)
+    node.session.metrics = lambda: {"live_nodes": 1.0 if "close" in node.session.names else 2.0}
+    fit(node)
+    printed = capsys.readouterr().out
+    assert "2 machines in the run" in printed and "1 machine in the run" not in printed
+
+
 def test_session_learns_the_loss(tmp_path):
     reports, node = Reports(), Node(tmp_path)
     fit(node, training_callback=reports)

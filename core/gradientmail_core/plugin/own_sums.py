@@ -173,4 +173,6 @@ def _describe(sums: Sequence[tuple[str, str]]) -> str:
     """Return the sentence that names the sums, which are pairs of a class and an attribute."""
     owners = join_names(list(dict.fromkeys(owner for owner, _ in sums)))
     names = join_names([name for _, name in sums])
-    return f"{owners} adds up {names} only in the steps that this machine trains, so the other machines' are missing."
+    return (
+        f"Your {owners} adds up {names} only in the steps that this machine trains, so the other machines' are missing."
+    )

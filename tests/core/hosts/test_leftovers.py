@@ -99,7 +99,8 @@ def test_small_files_are_fetched_and_large_ones_named(slot, capsys):
     fetched, rest, size = capsys.readouterr().err.splitlines()
     assert read_fetched("log.txt") == read_fetched("beside.txt") == [b"first", b"second"]
     assert Path(fetched.split()[-1], "empty").exists() and Path("log.txt").read_bytes() == b"1"
-    assert "not fetched: out/model (4 kB)" in rest and len(list(Path(rest.split()[-1]).rglob("model"))) == 2
+    assert "not fetched: out/model (4 kB, with versions of earlier runs)" in rest
+    assert len(list(Path(rest.split()[-1]).rglob("model"))) == 2
     assert "for the next start. To remove what no other project uses: gradientmail clean --on gpu --host-folder" in size
     assert not list((slot.root / "set-aside").rglob("log.txt"))
 

@@ -164,7 +164,7 @@ async def test_second_node_rests_and_says_so_if_the_job_has_few_merges(loop, lim
     assert {step.scaling.choose_rate_factor() for _, step in cluster.trained} == {1}
     for node in nodes:
         text = str(find_verdict(node)[1])
-        assert "only 1 of the 2 machines pays" in text and f"give back {resting}" in text
+        assert "only 1 of the 2 machines helps" in text and f"give back {resting}" in text
 
 
 @pytest.mark.parametrize(("steps", "prefer"), [(400, "quality"), (120, "speed")])

@@ -111,7 +111,7 @@ def test_edited_script_is_named_and_each_remedy_works(tmp_path, start):
 
     output = train("saves elsewhere")
     assert count_steps(output) == STEPS
-    assert re.search(r"in: train.py. That one had finished.* its finished model instead, add --continue-prev", output)
+    assert re.search(r"in: train.py. The previous, finished.* its finished model instead, add --continue-prev", output)
     output = train("saves otherwise", "os.environ['GRADIENTMAIL_CONTINUE_PREVIOUS'] = '1'")
     assert count_steps(output) == 0 and "has finished before" in output
 

@@ -148,8 +148,10 @@ class Leftovers:
 
     def _name_files(self, outputs: Sequence[Output]) -> str:
         """Return a few names for these files, and their size."""
-        names = name_briefly(output.show(self._project) for output in outputs)
-        return f"{names} ({format_bytes(sum(output.size for output in outputs))})"
+        paths = [output.show(self._project) for output in outputs]
+        size = format_bytes(sum(output.size for output in outputs))
+        has_versions = len(set(paths)) < len(paths)
+        return f"{name_briefly(paths)} ({size}{', with versions of earlier runs' if has_versions else ''})"
 
     def _locate(self, outputs: Sequence[Output]) -> str:
         """Return the host's folder that has these files: the one that stands for the project's, if there is one."""

@@ -74,8 +74,8 @@ def describe_new_training(choice: TrainingChoice, rival: TrainingRecord | None) 
     progress = choice.find_progress(rival.training)
     if progress.is_empty or not is_launched():
         return text
-    text += " That one had finished." if progress.is_over else ""
-    text += " The previous training stays stored, in case you undo the change."
+    which = "finished" if progress.is_over else "unfinished"
+    text += f" The previous, {which} training stays stored, in case you undo the change."
     text += " But your script may overwrite the files that it saved then."
     if SIZE in choice.find_differences(rival):
         return text

@@ -414,7 +414,7 @@ def _describe_capacity(forecast: Forecast) -> str:
     paying = forecast.paying_nodes
     if paying == nodes:
         return f"{'At best, all' if _has_range(forecast) else 'All'} machines can train at that pace."
-    text = f"Only {paying} of the {nodes} machines {'pays' if paying == 1 else 'pay'}: "
+    text = f"Only {paying} of the {nodes} machines {'helps' if paying == 1 else 'help'}: "
     return text + "the others mostly rest, because more would make the model worse."
 
 

@@ -152,7 +152,7 @@ def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.Cap
     assert run_command(options.split()) == 0
     output = capsys.readouterr().out
     worth = re.search(r"4 machines are worth about (\d\.\d)", output)
-    assert worth is not None and 1.2 < float(worth[1]) < 2 and "of the 4 machines pay" in output
+    assert worth is not None and 1.2 < float(worth[1]) < 2 and "of the 4 machines help" in output
 
 
 @pytest.mark.soak
