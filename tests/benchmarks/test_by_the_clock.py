@@ -1,14 +1,14 @@
 """The parts of the benchmark beside the peers that decide its figures."""
 
+import json
 import shutil
 import socket
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
-import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from benchmarks.by_the_clock import __main__ as command
 from benchmarks.by_the_clock.comparison import list_comparisons
@@ -23,6 +23,7 @@ from benchmarks.by_the_clock.script.traffic import count_words
 from benchmarks.by_the_clock.tables import format_report, format_summary
 from gradientmail_core.job.verdict import Verdict
 from tests.core.hosts.lab import can_isolate
+from tests.forked_python import ForkedPython
 
 ALONE = Trial("time", "whole", "alone")
 
@@ -83,19 +84,27 @@ def test_our_updates_are_dense_and_differ_between_steps():
     assert abs(torch.corrcoef(updates)[0, 1]) < 0.1
 
 
+# A process of its own never has to destroy gloo's group, which can hang or abort while a callback of PowerSGD returns.
+COUNT_POWERSGD = """
+import json, os, sys, torch, torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(200, 16), torch.nn.Linear(16, 6)))
+state = PowerSGDState(None, int(sys.argv[1]), start_powerSGD_iter=2)
+ddp.register_comm_hook(state, powerSGD_hook)
+for _ in range(3):
+    ddp(torch.ones(200)).sum().backward()
+print(json.dumps([[one.shape for one in ddp.parameters()], state.total_numel_after_compression]), flush=True)
+os._exit(0)
+"""
+
+
 @pytest.mark.parametrize("name", ["powersgd-1", "powersgd-4"])
 def test_powersgd_is_charged_what_pytorch_sends(name):
-    model = torch.nn.Sequential(torch.nn.Linear(200, 16), torch.nn.Linear(16, 6))
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        ddp = torch.nn.parallel.DistributedDataParallel(model)
-        state = PowerSGDState(None, METHODS[name].rank, start_powerSGD_iter=2)
-        ddp.register_comm_hook(state, powerSGD_hook)
-        for _ in range(3):
-            ddp(torch.ones(200)).sum().backward()
-    finally:
-        dist.destroy_process_group()
-    assert count_words(METHODS[name], [one.shape for one in model.parameters()]) == state.total_numel_after_compression
+    output, _ = ForkedPython(["-c", COUNT_POWERSGD, str(METHODS[name].rank)], stdout=subprocess.PIPE).communicate(120)
+    shapes, sent = json.loads(output.splitlines()[-1])
+    assert count_words(METHODS[name], map(torch.Size, shapes)) == sent
 
 
 def make_rows(**methods):
