@@ -2,6 +2,7 @@
 
 import ast
 import functools
+import gc
 import re
 import subprocess
 from collections.abc import Iterator
@@ -63,7 +64,12 @@ def tracked_files() -> tuple[str, ...]:
 def sources() -> tuple[Source, ...]:
     paths = [name for name in tracked_files() if name.endswith(".py")]
     texts = [(path, (ROOT / path).read_text(encoding="utf-8")) for path in paths]
-    return tuple(Source(path, text, ast.parse(text, path)) for path, text in texts)
+    gc.disable()  # the trees have millions of objects and no garbage, and searching them takes longer than parsing
+    try:
+        return tuple(Source(path, text, ast.parse(text, path)) for path, text in texts)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def library() -> list[Source]:
