@@ -54,6 +54,7 @@ def install(folder: Path, names: Iterable[str], python: str | None, *, newest: b
                 )
             packages = [pin.partition("==")[0] if newest else pin for pin in PACKAGES[name].split()]
             options = ["--upgrade"] * newest + [f"--excludes={left_out}"] * bool(python)
+            options.append("--compile-bytecode")  # under `compare`, Python can't store it, and compiles at each start
             _run("uv", "pip", "install", "-q", "--python", place, *options, wheel, *packages, *more)
 
 
