@@ -6,14 +6,15 @@ For each case of ``tests/released/program.py``, two nodes of that commit train a
 ``tests/released/runs/COMMIT/CASE.tar.xz``, and the digest of what that commit exports into ``exports.json`` beside it.
 For each trainer of ``job_program.py``, they begin a job. ``job-TRAINER.tar.xz`` has its mailbox and the nodes'
 checkpoints, and ``jobs.json`` the digest. ``evaluating-TRAINER.tar.xz`` and ``evaluating.json`` have the mailboxes and
-digests of ``evaluating_program.py``. ``hosted.tar.xz`` and ``hosted.json`` have those of a job that the commit's
-``gradientmail run --on`` has begun; that needs OpenSSH's server.
+digests of ``evaluating_program.py``. ``hosted.tar.xz``, ``scripted.tar.xz`` and ``hosted.json`` have those of jobs that
+the commit's ``gradientmail run --on`` and ``on=`` have begun; that needs OpenSSH's server.
 """
 
 import argparse
 import io
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -34,7 +35,8 @@ JOB_PROGRAM = PROGRAM.with_name("job_program.py")
 EVALUATING = {f"evaluating-{trainer}": trainer for trainer in evaluating_program.TRAINERS}
 RUNS = ROOT / "tests" / "released" / "runs"
 SECONDS_PER_CASE = 120
-HOSTED = "hosted"
+HOSTED = {"hosted": "hosts", "scripted": "script_hosts"}
+"""The cases with a host, and the package of the core that a commit needs for each."""
 UNFINISHED_LOOP = 75
 """The exit code of a plain loop that is left before its job ends, as the stored ones are."""
 
@@ -74,18 +76,21 @@ def store_run(program: Path, case: str, mailbox: Path, environment: Mapping[str,
     return digest
 
 
-def store_hosted_job(folder: Path, target: Path, environment: Mapping[str, str]) -> str:
+def store_hosted_job(case: str, folder: Path, target: Path, environment: Mapping[str, str]) -> str:
     """Interrupt a job on this computer and a host, pack its mailbox, and return the digest of the exported file."""
     jobs: Any = hosted_jobs  # the helpers of the tests have no types
     with open_lab(folder) as lab:
-        user = jobs.make_user(lab)
-        command = jobs.start(user, PATH=lab.path, PYTHONPATH=environment["PYTHONPATH"])
+        user = jobs.make_user(lab, case)
+        command = jobs.start(user, case, PATH=lab.path, PYTHONPATH=environment["PYTHONPATH"])
         command.wait_for("gpu: has joined", "First merge")
         command.wait_for("trained", count=12)
         command.process.send_signal(signal.SIGINT)
-        command.finish(128 + signal.SIGINT)
+        command.finish(-signal.SIGINT if case == "scripted" else 128 + signal.SIGINT)
     mailbox = user.project / hosted_jobs.MAILBOX
-    pack(mailbox, target)
+    for path in mailbox.parent.iterdir():  # logs and notes have this machine's paths
+        if path.name not in (mailbox.name, "random"):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    pack(user.project / hosted_jobs.PACKED[case], target)
     exported = folder / "hosted.safetensors"
     subprocess.run([sys.executable, "-c", EXPORT, mailbox, exported], env=environment, check=True)
     return hash_export(exported, with_metadata=False)
@@ -123,10 +128,11 @@ def main() -> None:
         jobs = {}
         evaluating = {}
         hosted = {}
-        has_hosts = (folder / "commit" / "core" / "gradientmail_core" / "hosts").exists()
-        for case in options.only or (*secrets_by_case, *TRAINERS, *EVALUATING, *([HOSTED] if has_hosts else [])):
-            if case == HOSTED:
-                hosted[case] = store_hosted_job(folder / case, target / f"{case}.tar.xz", environment)
+        core = folder / "commit" / "core" / "gradientmail_core"
+        with_hosts = [case for case, package in HOSTED.items() if (core / package).exists()]
+        for case in options.only or (*secrets_by_case, *TRAINERS, *EVALUATING, *with_hosts):
+            if case in HOSTED:
+                hosted[case] = store_hosted_job(case, folder / case, target / f"{case}.tar.xz", environment)
             elif case in TRAINERS:
                 jobs[case] = store_run(JOB_PROGRAM, case, folder / case / "run", environment, None)
                 pack(folder / case, target / f"job-{case}.tar.xz")

@@ -1,4 +1,4 @@
-"""The same command finishes the jobs that ``gradientmail run --on`` of released commits began."""
+"""The same command finishes the jobs that ``gradientmail run --on`` and ``on=`` of released commits began."""
 
 import json
 import shutil
@@ -12,14 +12,15 @@ from tests.released.stored_runs import HOSTED_JOBS, export, unpack
 
 @pytest.mark.parametrize(("commit", "case"), HOSTED_JOBS)
 def test_stored_job_is_finished_with_a_host(commit, case, lab, tmp_path):
-    stored = unpack(commit, case, tmp_path)
+    packed = unpack(commit, case, tmp_path)
+    stored = packed / "run" if case == "scripted" else packed
     assert export(stored, with_metadata=False) == HOSTED_JOBS[commit, case]
     (weights,) = load_file(stored.with_suffix(".safetensors")).values()
     merged = set(weights.nonzero()[0].tolist())
-    user = hosted_jobs.make_user(lab)
-    shutil.copytree(stored, user.project / hosted_jobs.MAILBOX)
+    user = hosted_jobs.make_user(lab, case)
+    shutil.copytree(packed, user.project / hosted_jobs.PACKED[case])
 
-    command = hosted_jobs.start(user)
+    command = hosted_jobs.start(user, case)
     command.wait_for("gpu: has joined")
     user.let_go(None, "gpu")
     output = command.finish()
