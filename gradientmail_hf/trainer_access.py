@@ -1,8 +1,6 @@
 """Describes a ``Trainer`` to the core's :class:`Training`, and refuses trainers that can't take part in a run."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
-from pathlib import PurePath
 from typing import Final, cast
 
 import torch.distributed as dist
@@ -139,8 +137,6 @@ class HfAccess(TorchAccess):
 
         step_samples = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
         identity = self.make_identity(settings, arguments, trainer.train_dataset, trainer.eval_dataset, step_samples)
-        base_model = PurePath(str(getattr(self.module, "name_or_path", ""))).name
-        identity = replace(identity, circumstances={**identity.circumstances, "base model": base_model})
         return add_command(identity, [args.output_dir])
 
     def find_data(self) -> object:

@@ -45,6 +45,7 @@ from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.script_hosts.hosts import Hosts
 from gradientmail_core.session import Session, announce_preemption, load_latest
 from gradientmail_core.session.outputs.once import is_first
+from gradientmail_core.session.trainings.start import restore_script_seeds
 
 if TYPE_CHECKING:
     from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
@@ -116,5 +117,6 @@ def __getattr__(name: str) -> object:
     return getattr(objectstore, name)
 
 
+restore_script_seeds()
 moved_modules.install()
 deprecated.install()

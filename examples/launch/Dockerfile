@@ -24,4 +24,4 @@ RUN pip install --no-cache-dir "$(echo /wheels/*.whl)[lightning,obstore]"
 COPY *.py ./
 
 # A shell between Docker and Python would swallow the signal that ends the training.
-CMD ["gradientmail", "run", "--", "python", "train.py"]
+CMD ["gradientmail", "run", "--resume", "--", "python", "train.py"]

@@ -30,6 +30,8 @@ spec:
               value: s3://my-bucket/run-1
             - name: AWS_REGION
               value: us-east-1
+            - name: GRADIENTMAIL_RESUME # a pod that starts after the job's end gets its model
+              value: "1"
             - name: GRADIENTMAIL_GRACE # a pod on a spot machine of GKE gets only 15 seconds; elsewhere, use 25s
               value: 12s
           envFrom:

@@ -7,4 +7,4 @@
 set -eu
 : "${GRADIENTMAIL_MAILBOX:?Set it to your bucket, with a name for this run, such as s3://my-bucket/run-1}"
 
-exec caffeinate -i gradientmail run -- python3 train.py
+exec caffeinate -i gradientmail run --resume -- python3 train.py

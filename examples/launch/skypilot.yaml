@@ -33,4 +33,4 @@ setup: |
 
 run: |
   source ~/gradientmail-venv/bin/activate
-  exec gradientmail run -- python train.py
+  exec gradientmail run --resume -- python train.py

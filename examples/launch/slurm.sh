@@ -16,7 +16,7 @@
 # Slurm announces the end with a signal, and the node leaves the run. This script outlives it, to get another machine
 # for it. A job that you cancel stays cancelled.
 trap : TERM
-srun gradientmail run -- python train.py
+srun gradientmail run --resume -- python train.py
 task="${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}" # for one of the tasks, SLURM_JOB_ID names the whole array
 if scontrol show job "$task" | grep -q 'PreemptTime=[0-9]'; then
     scontrol requeue "$task"

@@ -9,4 +9,4 @@
 set -eu
 : "${GRADIENTMAIL_MAILBOX:?Set it to your bucket, with a name for this run, such as s3://my-bucket/run-1}"
 
-exec gradientmail run --no-local --on "$*" -- python3 train.py
+exec gradientmail run --resume --no-local --on "$*" -- python3 train.py

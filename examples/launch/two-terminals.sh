@@ -12,8 +12,8 @@ printf 'Watch them in another terminal: gradientmail status %q --watch\n' "$GRAD
 cores=$(getconf _NPROCESSORS_ONLN)
 export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$(((cores + 1) / 2))}"
 
-gradientmail run --min-nodes 2 -- "$@" > second-node.log 2>&1 &
+gradientmail run --resume --min-nodes 2 -- "$@" > second-node.log 2>&1 &
 second=$!
 trap 'kill $second 2> /dev/null || true' INT TERM # bash lets background processes ignore SIGINT
-gradientmail run --min-nodes 2 -- "$@"
+gradientmail run --resume --min-nodes 2 -- "$@"
 wait "$second"

@@ -103,7 +103,7 @@ class LoopAccess(TorchAccess, JobLoop):
                 f"The loop's counter is at step {step:,}, which doesn't fit its first epoch, {epochs.start}, or its "
                 "scheduler. So the place in the job is unknown.",
                 "Count epochs from 0, and restore the counter with a checkpoint. To continue a shared job, you need no "
-                "checkpoint: start its first command again.",
+                "checkpoint: start its first command with --resume.",
             )
 
         schedulers = [wrapper.scheduler for wrapper in prepared.schedulers]

@@ -32,12 +32,12 @@ from gradientmail_core.hosts.store import Access
 from gradientmail_core.hosts.supplies import Recipient, Supplies
 from gradientmail_core.hosts.terminal.lines import TO_REPLACE, TO_RETRY, Lines
 from gradientmail_core.hosts.terminal.script_end import TRY_AGAIN
-from gradientmail_core.launcher.next_machine import hide_secrets
 from gradientmail_core.script_hosts.lead import Lead
 from gradientmail_core.ssh.address import parse_address
 from gradientmail_core.ssh.connection import Connection
 from gradientmail_core.ssh.failures import make_printable
 from gradientmail_core.ssh.link import Link, LinkLost, Message
+from gradientmail_core.utils.hidden_secrets import hide_secrets
 from gradientmail_core.utils.launch_environment import OWN_FOLDER
 from gradientmail_core.utils.number_formatting import format_bytes
 from gradientmail_core.utils.polling import Polling

@@ -6,6 +6,8 @@ import json
 import os
 import secrets
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Final
 
@@ -32,30 +34,42 @@ class Inbox:
         self._folder = make_own_folder("inbox", _digest(settings.mailbox))
         self._lock = os.open(self._folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         self._command_digest = _digest(_normalize_command(settings.words))
-        self.is_owner = True
+        self.is_owner = self._try_lock()
+        while not self.is_owner and (self._folder / "ending").exists():
+            time.sleep(0.05)
+            self.is_owner = self._try_lock()
+        if self.is_owner:
+            for path in (*self._folder.glob("*.json"), self._folder / "ending"):  # of an earlier owner
+                path.unlink(missing_ok=True)
+            (self._folder / "command").write_text(self._command_digest)
+
+    def _try_lock(self) -> bool:
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            self.is_owner = False
-        except OSError:  # a file system without locks
-            pass
-        if self.is_owner:
-            self.take()  # discards the requests to an earlier owner
-            (self._folder / "command").write_text(self._command_digest)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)  # or else a file system without locks
+        return True
+
+    def announce_end(self) -> None:
+        """Let the next start wait for this launcher's end, instead of being refused."""
+        with suppress(OSError):
+            (self._folder / "ending").touch()
 
     def hand_over(self) -> None:
         """Pass this command's hosts to the launcher that is already running, and wait until it has taken them.
 
         Raises:
-            ConfigurationError: If this command has no hosts, that launcher runs another command, or it doesn't take the
-                request in time.
+            ConfigurationError: If this is no ``gradientmail run --on`` with that launcher's command and a new host, or
+                the launcher doesn't take the request in time.
         """
-        if not self._settings.hosts or (self._folder / "command").read_text() != self._command_digest:
-            raise ConfigurationError(
-                "A training of this folder is already running in this mailbox.",
-                "To add a host to it, repeat its command with `gradientmail run --on HOST`. "
-                "For another training, stop that one, or name another mailbox.",
-            )
+        refusal = ConfigurationError(
+            "An earlier start of this project is still training in this mailbox.",
+            "For another training, stop that one, or name another mailbox. To add a host to it, repeat its command "
+            "with `gradientmail run --on NEW_HOST`.",
+        )
+        is_same_command = (self._folder / "command").read_text() == self._command_digest
+        if self._settings.script is not None or not self._settings.hosts or not is_same_command:
+            raise refusal
 
         draft = self._folder / secrets.token_hex(8)
         draft.write_text(json.dumps(asdict(make_request(self._settings))))
@@ -68,17 +82,26 @@ class Inbox:
                 time.sleep(0.05)
         finally:
             request.unlink(missing_ok=True)
+        if (refused := request.with_suffix(".refused")).exists():
+            refused.unlink()
+            raise refusal
 
-    def take(self) -> list[HostRequest]:
-        """Return the requests for hosts that other terminals have left since the last call, and delete them."""
+    def take(self, is_new: Callable[[HostRequest], bool]) -> list[HostRequest]:
+        """Return the requests that other terminals have left since the last call, and refuse those without a new host.
+
+        Args:
+            is_new: Returns whether a request would start any host.
+        """
         requests = []
         for path in self._folder.glob("*.json"):
-            try:
+            with suppress(FileNotFoundError):  # its terminal has given up
                 fields = json.loads(path.read_text())
-                path.unlink()
-            except FileNotFoundError:
-                continue
-            requests.append(HostRequest(**fields | {"machine": MachineSettings(**fields["machine"])}))
+                request = HostRequest(**fields | {"machine": MachineSettings(**fields["machine"])})
+                if is_new(request):
+                    path.unlink()
+                    requests.append(request)
+                else:
+                    path.rename(path.with_suffix(".refused"))
         return requests
 
 

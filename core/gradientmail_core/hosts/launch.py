@@ -2,8 +2,8 @@
 
 Special cases (Hosts):
 
-* If the script fails on your computer, hosts that already train finish the job. Run the command again to save the
-  model.
+* If the script fails on your computer, hosts that already train finish the job. Start again with ``--resume`` to
+  save the model.
 * A host's script that is killed starts again, up to three times. After SIGTERM, it stays away until the host reboots.
 * A Mac stays awake during the job unless you close its lid, and connects again when it wakes.
 * ``--when-done`` doesn't run on a host that has lost the computer with the mailbox. On the host of an ``ssh://``
@@ -44,14 +44,16 @@ from gradientmail_core.hosts.options.host_request import (
     parse_script_request,
 )
 from gradientmail_core.hosts.options.project_options import add_project_options
-from gradientmail_core.hosts.options.settings import Settings
+from gradientmail_core.hosts.options.settings import Settings, make_own_folder
 from gradientmail_core.hosts.script_machine import ScriptMachine
 from gradientmail_core.hosts.store import Store
 from gradientmail_core.hosts.supplies import Supplies
 from gradientmail_core.hosts.terminal.lines import Lines, tell
 from gradientmail_core.script_hosts.host_starter import STARTS_NOTHING
+from gradientmail_core.session.runtime.environment_variables import resolve_split_work
+from gradientmail_core.session.trainings.start import read_start
 from gradientmail_core.utils.keep_awake import keep_awake
-from gradientmail_core.utils.launch_environment import LAST_MAILBOX
+from gradientmail_core.utils.launch_environment import LAST_MAILBOX, RESUME, is_own_mailbox, name_switch
 from gradientmail_core.utils.polling import LISTING
 
 POLL_SECONDS: Final = 0.04
@@ -155,12 +157,23 @@ class Launch:
             return self._interrupt(self._signals[0])
         finally:
             self._signals.append(0)  # so that a signal during the cleanup isn't the first, and raises nothing
+            self._announce_end()
             self._collect_files()
             self._on_all_hosts(Host.dismiss)
             self._mailboxes.close()
             if rented := [host.name for host in self._hosts.values() if host.is_rented]:
                 tell(f"The command of --when-done hasn't run on {join_names(rented, shown=16)}.")
             gc.freeze()  # the process is about to end, and Python's last collection would delay that by half a second
+
+    def _announce_end(self) -> None:
+        if self._inbox is not None:
+            self._inbox.announce_end()
+
+    def _advise_resuming(self) -> str:
+        """Return the words that say how to continue this start's training."""
+        if not resolve_split_work(None, self._settings.variables, default=True):
+            return "run the same command again"
+        return f"start again with {name_switch(RESUME, has_flags=self._settings.script is None)}"
 
     def _note_signal(self, number: int, frame: object) -> None:
         """Record a signal. The first one raises :class:`_Signalled`, which interrupts the main loop."""
@@ -192,39 +205,45 @@ class Launch:
             request: The hosts and their options.
             tries_again: Whether a known host that has ended or failed is started again even with the same options.
         """
-        # Adding a request's paths to itself normalizes them, so that requests can be compared.
         options = replace(add_paths(request, request), names=())
-        for name in request.names:
-            known_host = self._hosts.get(name)
-            if known_host is not None:
-                is_changed = options != self._requests[name] and not any(
-                    state.has_joined for state in known_host.states
-                )
-                is_busy = known_host.may_train and (known_host.is_running or not known_host.states)
-                if not is_changed and (is_busy or not tries_again):
-                    continue
+        for name in self._list_new_hosts(request, tries_again=tries_again):
             supplies = self._find_supplies(options)
-            if known_host is not None:
-                known_host.dismiss()
+            if name in self._hosts:
+                self._hosts[name].dismiss()
             self._requests[name] = options
             self._hosts[name] = Host(name, request.machine, supplies)
 
-    def _add_from_terminal(self, request: HostRequest) -> None:
-        """Start the hosts that a second terminal has requested, with the paths of the first command added.
+    def _list_new_hosts(self, request: HostRequest, *, tries_again: bool = True) -> list[str]:
+        """Return the names of the hosts that :meth:`_add_hosts` would start."""
+        # Adding a request's paths to itself normalizes them, so that requests can be compared.
+        options = replace(add_paths(request, request), names=())
 
-        If a script has started this launcher, the options of its ``on=`` are added too, because that terminal can't see
-        them.
-        """
+        def is_new(name: str) -> bool:
+            if (host := self._hosts.get(name)) is None:
+                return True
+            is_changed = options != self._requests[name] and not any(state.has_joined for state in host.states)
+            is_busy = host.may_train and (host.is_running or not host.states)
+            return is_changed or (tries_again and not is_busy)
+
+        return list(filter(is_new, request.names))
+
+    def _add_from_terminal(self, request: HostRequest) -> None:
+        """Start the hosts that a second terminal has requested."""
         if edited := self._supplies[0].project.list_edited() if self._supplies else []:
             tell(
                 f"The training began before your edit of {join_names(edited)}, so new hosts don't get that either. "
                 "To use it, press Ctrl-C, and start again."
             )
-        initial_request = make_request(self._settings)
-        if self._settings.script is None:
-            self._add_hosts(add_paths(request, initial_request))
-        else:
-            self._add_hosts(add_options(request, initial_request))
+        self._add_hosts(self._complete_request(request))
+
+    def _complete_request(self, request: HostRequest) -> HostRequest:
+        """Return a second terminal's request with the paths of the first command added.
+
+        If a script has started this launcher, the options of its ``on=`` are added too, because that terminal can't see
+        them.
+        """
+        add = add_paths if self._settings.script is None else add_options
+        return add(request, make_request(self._settings))
 
     def _add_from_script(self, options: dict[str, Any]) -> None:
         """Start the hosts that the script's ``on=`` has requested, with the launcher's own options added.
@@ -274,6 +293,9 @@ class Launch:
             self._noted_mailbox = url
             with suppress(OSError):
                 Path(LAST_MAILBOX).write_text(f"{url}\n", "utf-8")
+                # In a mailbox that the script names, the same command may continue this training without a flag.
+                if not is_own_mailbox(url) and (start := read_start(self._settings.variables)).seeds:
+                    (make_own_folder("random") / start.digest).write_text(start.seeds)
 
     def _on_all_hosts(self, work: Callable[[Host], None]) -> None:
         """Call ``work`` for all hosts in parallel threads, and wait until all calls have returned."""
@@ -331,7 +353,11 @@ class Launch:
 
     def _add_requested_hosts(self) -> None:
         """Start the hosts that a second terminal or the script has requested since the last call."""
-        for request in self._inbox.take() if self._inbox else ():
+
+        def has_new_host(request: HostRequest) -> bool:
+            return bool(self._list_new_hosts(self._complete_request(request)))
+
+        for request in self._inbox.take(has_new_host) if self._inbox else ():
             with _reporting_bad_request(request.names):
                 self._add_from_terminal(request)
         for state in self._local.states:
@@ -392,12 +418,12 @@ class Launch:
             # A script's own best model or average is most complete on the host that has been there longest.
             finishers.sort(key=lambda host: -sum(state.steps for state in host.states))
             if not any(host.fetch_results() for host in finishers):
-                remedy = "Mend what the lines above say, and run the same command again."
+                remedy = f"Mend what the lines above say, and {self._advise_resuming()}."
                 if any(state.steps for state in self._remote_states):
                     remedy += f" Or get what the run has: gradientmail export {shlex.quote(self._store.url)} FILE"
                 raise GradientMailError("No host has delivered the model.", remedy)
         elif finishers and not is_machine_done(self._local.states):
-            tell("The hosts have finished the job. Run the same command again to save its model here.")
+            tell(f"The hosts have finished the job. To save its model here, {self._advise_resuming()}.")
 
         if finishers or is_machine_done(self._local.states):
             self._run_when_done()
@@ -481,6 +507,7 @@ class Launch:
         A further Ctrl-C kills them. If only the terminal was closed (SIGHUP), hosts that reach the mailbox by
         themselves continue.
         """
+        self._announce_end()
         if number == signal.SIGHUP:
             independent_hosts = [host for host in self._hosts.values() if host.access.url and host.is_running]
             for host in independent_hosts:
@@ -501,7 +528,8 @@ class Launch:
             if host.is_running:
                 host.lines.say(f"can't be reached, and {'trains on' if host.access.url else 'will stop by itself'}.")
         self._collect_files()
-        tell("Stopped. The same command continues the training.")
+        if self._settings.script is None or number != signal.SIGINT:  # after Ctrl-C, a script has the last word
+            tell(f"Stopped. To continue the training, {self._advise_resuming()}.")
         return 128 + number
 
     def _stop_all(self, number: int) -> None:

@@ -21,11 +21,12 @@ from gradientmail_core.hosts.script_machine import ScriptMachine
 from gradientmail_core.hosts.store import find_directory
 from gradientmail_core.hosts.terminal import lines
 from gradientmail_core.hosts.terminal.script_hints import add_script_hints
-from gradientmail_core.launcher.next_machine import hide_secrets
 from gradientmail_core.mailbox.urls import find_scheme
-from gradientmail_core.script_hosts.host_starter import HANDED_OVER, STARTED
+from gradientmail_core.script_hosts.host_starter import STARTED
 from gradientmail_core.script_hosts.launcher_folder import LauncherFolder
 from gradientmail_core.script_hosts.script_start import ScriptStart
+from gradientmail_core.session.trainings.start import read_start
+from gradientmail_core.utils.hidden_secrets import hide_secrets
 from gradientmail_core.utils.launch_environment import DEFAULT_MAILBOX
 
 
@@ -51,7 +52,7 @@ def main() -> None:
 def _launch(request: dict[str, Any], script: ScriptMachine) -> None:
     """Prepare the launch that the script has requested, send the script the outcome, and run the launch.
 
-    The script's random states are kept in a file until the job is finished, so that a restart gets the same data.
+    The script's random states are kept in a file, so that a start that continues its training gets the same data.
     """
     start = ScriptStart(**request["script"])
     try:
@@ -62,16 +63,12 @@ def _launch(request: dict[str, Any], script: ScriptMachine) -> None:
     except GradientMailError as error:
         _reply([error.cause, add_script_hints(error.remedy, "", about=error.cause)])
         return
-    if launch is None:
-        _reply(HANDED_OVER)
-        return
+    assert launch is not None, "a script hands no hosts over"
 
-    random_file = make_own_folder("random") / Path(start.random_file).name
-    random_file.write_text(start.random_states)
+    seeds = read_start().seeds or Path(start.random_file).stem
+    (make_own_folder("random") / f"{seeds}.json").write_text(start.random_states)
     _reply(STARTED)
     launch.run()
-    if script.states[0].has_result:
-        random_file.unlink(missing_ok=True)
 
 
 def _make_settings(start: ScriptStart, request: dict[str, Any]) -> Settings:

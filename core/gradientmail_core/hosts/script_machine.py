@@ -35,8 +35,8 @@ class ScriptMachine:
     def poll(self) -> None:
         """Update ``states`` from the script's new reports, and notice if the script has died.
 
-        If it was interrupted or has ended without the result, raise SIGTERM in this process, or SIGHUP if the terminal
-        was closed.
+        If it was interrupted, raise SIGINT in this process. If it has ended without the result, raise SIGTERM, or
+        SIGHUP if the terminal was closed.
         """
         if not self.is_running:
             return
@@ -46,7 +46,9 @@ class ScriptMachine:
             state = replace(state, code=KILLED)
         self.states = [state]
         has_ended_without_result = not (state.is_running or state.has_result)
-        if state.is_stopped or has_ended_without_result:
+        if state.is_stopped:
+            signal.raise_signal(signal.SIGINT)
+        elif has_ended_without_result:
             is_terminal_closed = self._had_terminal and not os.isatty(sys.stderr.fileno())
             signal.raise_signal(signal.SIGHUP if is_terminal_closed else signal.SIGTERM)
 

@@ -20,7 +20,7 @@ from gradientmail_core.launcher.startup.gradientmail_hooks import WITHHELD
 from gradientmail_core.launcher.startup.gradientmail_hub import LENDER, LENT_LIST
 from gradientmail_core.ssh.link import Link
 from gradientmail_core.ssh.program import PACKAGE
-from gradientmail_core.utils.launch_environment import HOSTS, RANDOM_STATES
+from gradientmail_core.utils.launch_environment import HOSTS, OWN_MAILBOX, RANDOM_STATES, is_own_mailbox
 from gradientmail_core.utils.launcher_time import describe_launcher_time
 from gradientmail_core.utils.user_text import ENV_PREFIX
 
@@ -89,6 +89,8 @@ class Shipment:
         variables |= accelerate_config.select_variables(settings.variables, inherited)
         variables |= {name: project.translate(value, self._root) for name, value in machine.env.items()}
         variables[ENV_PREFIX + "MAILBOX"] = access.url or self._greeting["relay"]
+        if is_own_mailbox(settings.mailbox):
+            variables[OWN_MAILBOX] = variables[ENV_PREFIX + "MAILBOX"]
         variables[ENV_PREFIX + "NODE"] = self._host.node
         variables[HOSTS] = "1"
         variables |= describe_launcher_time()

@@ -8,12 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-import numpy as np
-
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import TrainerAccess
-from gradientmail_core.protocol.training_records import MAX_WEIGHTS, parse_decisions
+from gradientmail_core.protocol.training_records import parse_decisions
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.runtime.arrival import Arrival
 from gradientmail_core.session.session import Session
@@ -65,6 +63,10 @@ class JobRoute(Route):
         self._has_restored = False
         self._processes = trainer.open_stage()
 
+    def start_hosts(self, start: Callable[[], None]) -> None:
+        """Call ``start`` on the first process. It comes before :meth:`join`, so that a refusal leaves no record."""
+        self._run_on_leader(start)
+
     def enter_next_stage(self) -> None:
         """Join the job's next run, which has more trainable parameters. The node has left the last run already."""
         self._processes = self._trainer.open_stage()
@@ -98,22 +100,15 @@ class JobRoute(Route):
         processes = self._processes
         step = self._step
         identity = self._trainer.identify()
-
-        samples = self._trainer.sample_weights().values()
-        # Biases and scales are constant at first, so the last tensor that isn't constant shows most.
-        varied = [
-            values[:MAX_WEIGHTS] for values in samples if values.size and np.isfinite(values).all() and np.ptp(values)
-        ]
-        weights = tuple(map(float, max(reversed(varied), key=len, default=())))
         is_resumed = identity.is_resumed or step > 0
-        identity = replace(identity, processes=processes.size, step=step, is_resumed=is_resumed, weights=weights)
+        identity = replace(identity, processes=processes.size, step=step, is_resumed=is_resumed)
 
         saved_run = self._saved.get("run") if isinstance(self._saved, dict) else None
         decisions = json.dumps(self._past.describe()) if step else ""
         identity = add_evidence(identity, processes.model, trusts_seed=not self._trainer.sets_seed)
         if self._compares_data:
             identity = add_data(identity, self._trainer.find_data())
-        return Request(identity, self._stages.current, processes.model, self._stages.succession, saved_run, decisions)
+        return Request(identity, self._stages.current, processes.model, saved_run, decisions)
 
     def confirm(self) -> None:
         """Record that the job has accepted this node.

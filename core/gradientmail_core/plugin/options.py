@@ -28,6 +28,7 @@ from gradientmail_core.session.runtime.remote_checkpoint import Checkpointable, 
 from gradientmail_core.session.runtime.signals.short_interrupt import shorten_interrupts
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.trainings.earlier_trainings import allow_new_model
+from gradientmail_core.session.trainings.start import begin_script_start
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.utils.limits import check_limit
@@ -131,6 +132,8 @@ class TrainerOptions:
             shorten_interrupts()  # as under `gradientmail run`, also while the script has no session
         mailbox = choose_mailbox(given["mailbox"], has_hosts=has_hosts)
         self.mailbox: str | os.PathLike[str] | Mailbox = mailbox or mailbox_from_env(os.environ)
+        if has_hosts:
+            begin_script_start(self.mailbox)
         self.algorithm = with_budget(given["algorithm"] or algorithm_from_env(os.environ), given["max_cost"])
         self.fixed_name: str | None = choose_node_name(given["node"]) or read_variable(ENV_PREFIX + "NODE")
         self.syncer: str | None = given["syncer"] or read_variable(ENV_PREFIX + "SYNCER")

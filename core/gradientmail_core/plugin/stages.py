@@ -74,10 +74,11 @@ class TrainerStages:
         step: int,
         *,
         from_checkpoint: bool,
-        is_job: bool,
         recipe: Recipe | None = None,
     ) -> str | None:
         """Set ``current`` to the stage of a training that begins, and note how it relates to the last training.
+
+        A shared job's route replaces that stage with its own choice.
 
         Args:
             saved: The stage in the trainer's checkpoint, if it has one.
@@ -85,8 +86,6 @@ class TrainerStages:
             weights: A few values of each trained tensor.
             step: The trainer's step.
             from_checkpoint: Whether the trainer has loaded a checkpoint.
-            is_job: Whether the nodes share the steps. Then no new stage begins here, because the job's route decides
-                that by ``succession``.
             recipe: The training's ``max_steps`` and a digest of its settings, if known.
 
         Returns:
@@ -104,8 +103,7 @@ class TrainerStages:
                 earlier.stage, has_same_callback, earlier.has_trained(model, weights), from_checkpoint
             )
             self.current = saved or earlier.stage
-            if not is_job:
-                notice = self._continue_or_begin(earlier, self.succession, model, step)
+            notice = self._continue_or_begin(earlier, self.succession, model, step)
         elif saved is not None or not self.current.number:
             self.current = saved or earlier.stage
         self.is_repeated = step < self._last_step

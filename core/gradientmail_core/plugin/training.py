@@ -18,6 +18,8 @@ import math
 import os
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from functools import partial
 
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError, RunMismatch
@@ -27,6 +29,7 @@ from gradientmail_core.plugin.job_route import JobRoute
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.driver.driver import Driver
 from gradientmail_core.session.driver.session_job import SessionJob
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
@@ -39,7 +42,6 @@ from gradientmail_core.session.session import Session
 from gradientmail_core.session.trainings.earlier_trainings import Recipe
 from gradientmail_core.session.trainings.stage import Stage, describe_next_stage
 from gradientmail_core.tensors.model import Model
-from gradientmail_core.utils.launch_environment import is_launched
 
 _UNFROZEN = "unfrozen"
 """The name under which a job's nodes agree on the parameters that its next stage adds."""
@@ -134,7 +136,7 @@ class Training:
             The node's session, which is also stored in ``node``.
 
         Raises:
-            RunFinished: The run has no steps left for this trainer.
+            RunFinished: Without ``split_work``, the run has no steps left for this trainer.
             RunMismatch: The run has other settings, or shares another job.
             SchemaMismatch: The run has another model.
             MailboxError: The store can't be used.
@@ -147,7 +149,7 @@ class Training:
         weights = trainer.sample_weights()
         step, _ = trainer.count_steps()
         notice = self._stages.choose(
-            stage, trainer.module, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
+            stage, trainer.module, weights, step, from_checkpoint=from_checkpoint, recipe=recipe
         )
         if notice is not None and not is_job:
             trainer.tell(notice)
@@ -158,6 +160,7 @@ class Training:
         if is_job and not isinstance(self._options, SessionOptions):
             self._route = JobRoute(self._options, trainer, saved, self._join_stage)
             with trainer.waiting():
+                self._route.start_hosts(self._start_hosts)
                 self._route.join()
         else:
             self._join_without_route(trainer, saved)
@@ -173,7 +176,6 @@ class Training:
 
         Raises:
             RunMismatch: The run shares another job.
-            RunFinished: The job is complete, and this node may not just fetch its model.
         """
         route = self._route
         job = trainer.make_job()
@@ -188,6 +190,8 @@ class Training:
             self.job = job
             if route is not None:
                 route.confirm()
+            else:  # the user's session has found the run
+                node.run_on_leader(lambda session: session._note_split(is_over=_is_over(driver)))
 
             driver.follow_all_steps(is_founder=resolve_min_nodes(self.min_nodes, os.environ) > 1)
             self._resumed_at = plan.position
@@ -198,13 +202,8 @@ class Training:
             self._open_log(job, StepSet.between(0, self._first_step))
             self._share_evaluations(trainer, job)
 
-            # The job may be over already.
-            may_pass = route.destination.may_pass if route else is_launched()
-            if driver.stop_step is not None or (may_pass and driver.position >= driver.job.steps):
-                if route is not None:
-                    route.tell_pass()
-            elif not (driver.evaluations and driver.evaluations.is_under_way):
-                self._check_steps_left(driver.position, plan.position or plan.is_restored, driver.job.steps)
+            if route is not None and _is_over(driver):
+                route.tell_pass()
             job.begin()
 
     def open(self, trainer: TrainerAccess) -> NodeSession:
@@ -685,6 +684,7 @@ class Training:
         with trainer.waiting():
             node = self._join_stage(processes, Arrival(patience), saved)
             if self.splits_work:
+                node.run_on_leader(lambda session: session._join_run_of_data(partial(_add_settings, trainer)))
                 node.take_handover()
         if not self.splits_work:
             self._follow_run(trainer)
@@ -716,22 +716,12 @@ class Training:
         trained, last = trainer.count_steps()
         follows_run = self._options.follows_run
         if follows_run and (step := trainer.find_run_step(node, self._stages)) > trained:
-            self._check_steps_left(step, trained, last)
+            check_steps_left(self._options.mailbox, run_step=step, trained_steps=trained, last_step=last)
             trainer.skip_to(step)
             trainer.tell(_describe_skip(trained, step, last))
             trained = step
         if last is not None:
             node.expect_steps(last - trained, follows_run=follows_run)
-
-    def _check_steps_left(self, step: int, trained: int, last: int | None) -> None:
-        """Raise :class:`RunFinished` if a trainer that starts from scratch would end without a single step.
-
-        Args:
-            step: The step at which the run is.
-            trained: The steps that the trainer has made, or restored from a checkpoint.
-            last: The step at which the trainer ends, or None if unknown.
-        """
-        check_steps_left(self._options.mailbox, run_step=step, trained_steps=trained, last_step=last)
 
     def _forget_run(self) -> None:
         """Drop the trainer, ``node`` and ``job``, close the job's loop, and remove the handler for SIGTERM."""
@@ -744,6 +734,11 @@ class Training:
             job.close()
         if trainer is not None and not trainer.handles_sigterm:
             sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
+
+
+def _add_settings(trainer: TrainerAccess, own: Identity) -> Identity:
+    """Return the description of a training in the user's session, with the settings that only its trainer knows."""
+    return replace(own, settings={**trainer.identify().settings, **own.settings})
 
 
 def _is_over(driver: Driver) -> bool:

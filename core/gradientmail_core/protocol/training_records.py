@@ -9,6 +9,7 @@ Written with a plain put::
 
     job/best/{stage}-{file}-{part}              the best model from before that checkpoint; an empty part ends a file
     job/replaced                                in the run that the training has moved away from
+    job/stopped                                 in a run that a machine has left after Ctrl-C
 """
 
 import json
@@ -22,12 +23,14 @@ from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.protocol.strict_json import HEX, Fields, Rejected, parse_object, parse_or_reject
 
 REPLACED: Final = f"{JOB}replaced"
+STOPPED: Final = f"{JOB}stopped"
 MAX_STAGE: Final = 900_000
 """The name of a folder has six digits for it, and further stages need room."""
 MAX_WEIGHTS: Final = 64
 MAX_TENSORS: Final = 48
 """Enough to meet one of the few kinds of layers into which an adapter was merged."""
 _TAG: Final = re.compile(r"([0-9a-f]{8})?\Z")
+_SEEDS: Final = re.compile(r"([0-9a-f]{16})?\Z")
 
 ANY: Final = "*"
 """Stands for a hyperparameter with a path, the date or the host's name. It equals every other value."""
@@ -49,23 +52,16 @@ class Content:
     Attributes:
         files: The digests of the files that were there before the command, separated by spaces.
         written: Those of the files that the command has written itself, before this training.
-        is_file: Whether the path is a single file.
-        is_output: Whether the path is known to fill up while the command runs.
+        is_output: Whether the path holds the project's own folder, and so fills up while the command runs.
     """
 
     files: str = ""
     written: str = ""
-    is_file: bool = False
     is_output: bool = False
-
-    @property
-    def all_files(self) -> set[str]:
-        """The digests of all files at the path, whoever has written them."""
-        return {*self.files.split(), *self.written.split()}
 
     def find_extra(self, other: "Content") -> set[str]:
         """Return the digests of the files that were here before the command, and that ``other`` lacks."""
-        return set(self.files.split()) - other.all_files
+        return set(self.files.split()).difference(other.files.split(), other.written.split())
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,21 +70,16 @@ class Command:
 
     Attributes:
         options: The values of its arguments and of the entries in its configuration files, by labels such as ``--lr``.
-        inputs: The files that it names, as format 11 has stored them.
+            Those that are known to be the machine's are left out.
         code: The script, and the modules of its project.
         batch: The product of its options for the batch size and the accumulation.
-        machine_options: The values of the options that are known to be the machine's. They aren't among ``options``.
-        paths: What is at the paths among ``options``.
-        has_all_options: False in format 11, which lacks some options, ``machine_options`` and ``paths``.
+        paths: The files that were there before the command, for each of the ``options`` that names any.
     """
 
     options: Mapping[str, str] = field(default_factory=dict)
-    inputs: Mapping[str, str] = field(default_factory=dict)
     code: Mapping[str, str] = field(default_factory=dict)
     batch: str = "1"
-    machine_options: Mapping[str, str] = field(default_factory=dict)
     paths: Mapping[str, Content] = field(default_factory=dict)
-    has_all_options: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +115,7 @@ class Data:
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """Further facts by which a training is recognized, which only ``gradientmail run`` collects.
+    """The facts about a training that don't come from its trainer: its command, weights, data and machine.
 
     Attributes:
         data: None before a loop has shown its data, or if each machine has its own.
@@ -150,8 +141,7 @@ class Identity:
         command: A digest of the process's arguments, and of the files that they name.
         step: The step of its checkpoint.
         is_resumed: Whether it has a checkpoint. Some have no step.
-        weights: A few values of a trained tensor.
-        evidence: None without ``gradientmail run``, and up to format 10.
+        evidence: None up to format 10, and up to format 12 without a launcher.
     """
 
     settings: Mapping[str, str] = field(default_factory=dict)
@@ -161,7 +151,6 @@ class Identity:
     processes: int = 1
     step: int = 0
     is_resumed: bool = False
-    weights: tuple[float, ...] = ()
     evidence: Evidence | None = None
 
 
@@ -186,22 +175,44 @@ class Beginning:
 
 
 @dataclass(frozen=True, slots=True)
+class Start:
+    """One start of a command. All its trainings and hosts have the same.
+
+    Attributes:
+        time: When it began, in seconds since 1970. That also tells it from other starts.
+        command: The command as ``status`` shows it.
+        digest: A digest of the whole command, and of the files that it names.
+        seeds: The id of the random numbers that were drawn for it. Empty outside of the project's own mailbox.
+    """
+
+    time: float
+    command: str = ""
+    digest: str = ""
+    seeds: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingRecord:
     """An entry in a mailbox's list of trainings: how to recognize a training, and where its run is.
 
     Attributes:
         training: The random id of the training.
         after: The id of the training that the same command ran before; None for the command's first.
-        instead_of: The id of a training that differs, and in whose place this one was begun; otherwise None.
-        is_guest: Whether ``identity`` has other options than the training, and has only joined while machines trained.
+        start: The start that has written the record. None up to format 12.
+        is_removed: Whether the user has deleted the training. Its earlier records then don't count.
     """
 
     training: str
     after: str | None
     identity: Identity
     beginning: Beginning
-    instead_of: str | None = None
-    is_guest: bool = False
+    start: Start | None = None
+    is_removed: bool = False
+
+    @property
+    def seeds(self) -> str:
+        """The id of the random numbers with which the training's script has run, or an empty string."""
+        return self.start.seeds if self.start else ""
 
 
 def training_key(number: int) -> str:
@@ -233,7 +244,6 @@ def parse_training(body: bytes | str) -> TrainingRecord | Rejected:
             processes=identity_fields.count("processes"),
             step=identity_fields.count("step"),
             is_resumed=identity_fields.flag("is_resumed"),
-            weights=_parse_weights(identity_fields, "weights"),
             evidence=_parse_evidence(identity_fields) if fields.mapping("identity").get("evidence") else None,
         )
         beginning = Beginning(
@@ -244,11 +254,16 @@ def parse_training(body: bytes | str) -> TrainingRecord | Rejected:
             is_resumed=beginning_fields.flag("is_resumed"),
         )
         after = fields.optional_text("after", HEX)
-        instead_of = fields.optional_text("instead_of", HEX) if "instead_of" in fields else None
-        is_guest = "is_guest" in fields and fields.flag("is_guest")
-        return TrainingRecord(fields.text("training", HEX), after, identity, beginning, instead_of, is_guest)
+        start = _parse_start(fields.object("start")) if fields.has_value("start") else None
+        is_removed = "is_removed" in fields and fields.flag("is_removed")
+        return TrainingRecord(fields.text("training", HEX), after, identity, beginning, start, is_removed)
 
     return parse_or_reject(parse)
+
+
+def _parse_start(fields: Fields) -> Start:
+    """Parse the field ``start`` of a training."""
+    return Start(fields.number("time"), fields.text("command"), fields.text("digest"), fields.text("seeds", _SEEDS))
 
 
 def _parse_evidence(identity: Fields) -> Evidence:
@@ -270,16 +285,12 @@ def _parse_evidence(identity: Fields) -> Evidence:
 
 def _parse_command(fields: Fields) -> Command:
     """Parse the command in a training's evidence."""
-    options, inputs, code = (_parse_texts(fields, name) for name in ("options", "inputs", "code"))
-    if "paths" not in fields:
-        return Command(options, inputs, code, fields.text("batch"), has_all_options=False)
     paths = {}
-    for label in fields.mapping("paths"):
+    for label in fields.mapping("paths") if "paths" in fields else ():  # format 11 has none
         content = fields.object("paths").object(label)
         files, written = (content.text(name, longest=MAX_RECORD_BYTES) for name in ("files", "written"))
-        paths[label] = Content(files, written, content.flag("is_file"), content.flag("is_output"))
-    machine_options = _parse_texts(fields, "machine_options")
-    return Command(options, inputs, code, fields.text("batch"), machine_options, paths, fields.flag("has_all_options"))
+        paths[label] = Content(files, written, content.flag("is_output"))
+    return Command(_parse_texts(fields, "options"), _parse_texts(fields, "code"), fields.text("batch"), paths)
 
 
 def _parse_weights(fields: Fields, name: str) -> tuple[float, ...]:

@@ -39,9 +39,8 @@ from gradientmail_core.utils.user_text import ENV_PREFIX
 LAUNCHER: Final = "gradientmail_core.hosts.script_launch"
 EARLIER_LOADS: Final = "gradientmail_core.launcher.startup.gradientmail_hub.earlier_loads"
 """The launcher's hook that tells it which models and datasets the hosts may ask for."""
-# The launcher's replies, unless it has an error: it runs, or it has passed the hosts to a launcher in another terminal.
 STARTED: Final = "started"
-HANDED_OVER: Final = "handed over"
+"""The launcher's reply, unless it has an error."""
 STARTS_NOTHING: Final = (
     "on= starts nothing under a `gradientmail run` without hosts, since you may run that on every machine. To train on "
     "{names} too, add --on to the command, or start the script by itself."
@@ -89,8 +88,8 @@ class HostStarter:
             min_nodes: The number of nodes that a new run waits for.
 
         Raises:
-            ConfigurationError: If the project can't be sent. A host that fails later doesn't affect the training.
-            SystemExit: If the same command is running in another terminal, which has taken over these hosts.
+            ConfigurationError: If the project can't be sent, or an earlier start of it still runs in this mailbox. A
+                host that fails later doesn't affect the training.
         """
         if is_on_host():
             return
@@ -175,7 +174,6 @@ def _start_launcher(
 
     Raises:
         ConfigurationError: If the launcher reports an error, or fails.
-        SystemExit: If a launcher in another terminal has taken over the hosts.
     """
     environment = {name: value for name, value in os.environ.items() if name not in (REPORT, SCRIPT_FOLDER)}
     launcher = subprocess.Popen(
@@ -195,7 +193,5 @@ def _start_launcher(
         launcher.stdin.flush()
         meanwhile()
         reply = json.loads(launcher.stdout.readline() or "null")
-    if reply == HANDED_OVER:
-        raise SystemExit(0)
     if reply != STARTED:  # an error arrives as its cause and its remedy
         raise ConfigurationError(*(reply or ("The hosts' launcher has failed.", "Its error is printed above.")))

@@ -15,7 +15,7 @@ from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.script_hosts.random_states import RandomStates
-from gradientmail_core.utils.launch_environment import LAUNCHED, OWN_FOLDER, RANDOM_STATES
+from gradientmail_core.utils.launch_environment import LAUNCHED, RANDOM_FOLDER, RANDOM_STATES
 
 _RANK_LAUNCHERS: Final = ("torchrun", "accelerate")
 _RANK_LAUNCHER_MODULES: Final = ("torch.distributed.run", "torch.distributed.launch", "accelerate.commands.launch")
@@ -32,7 +32,8 @@ class ScriptStart:
         folder: The folder in which it was started.
         inherited_variables: The names of the variables that it got, without those that the script has set.
         random_states: The encoded :class:`RandomStates` of the moment in which the script imported this library.
-        random_file: Where these states are kept until the job is finished, so that a restart gets the same data.
+        random_file: Where these states are kept for a mailbox that the user has named. The same command gets them
+            again, as it may continue a training there.
     """
 
     words: list[str]
@@ -56,12 +57,21 @@ def describe_start() -> ScriptStart:
         words = rank_launcher if is_single_machine else []
     elif any(_VARIABLES.get(name, "1") != "1" for name in _PROCESS_COUNTS):
         words = []
-    return ScriptStart(words, _FOLDER, sorted(_VARIABLES), _RANDOM_STATES.encode(), str(_RANDOM_FILE))
+    return ScriptStart(words, _FOLDER, sorted(_VARIABLES), _random_states.encode(), str(_RANDOM_FILE))
 
 
 def get_start_folder() -> str:
     """Return the folder in which the script was started."""
     return _FOLDER
+
+
+def restore_random_states(seeds: str) -> None:
+    """Set the global generators as they were for the start with these ``seeds``, unless this command has its own."""
+    global _random_states
+    if not _RANDOM_FILE.exists():
+        with suppress(OSError, ValueError, TypeError):  # the comparison of the data shows whether that matters
+            RandomStates.parse(_RANDOM_FILE.with_stem(seeds).read_text()).restore()
+        _random_states = RandomStates.read()
 
 
 def _find_own_command() -> list[str]:
@@ -143,7 +153,7 @@ def _name_random_file() -> Path:
     digest = hashlib.sha256(b"\0".join(map(os.fsencode, _ARGUMENTS[1:])))
     with suppress(OSError, TypeError):
         digest.update(Path(getattr(sys.modules.get("__main__"), "__file__", "")).read_bytes())
-    return Path(_FOLDER, OWN_FOLDER, "random", f"{digest.hexdigest()[:16]}.json")
+    return Path(_FOLDER, RANDOM_FOLDER, f"{digest.hexdigest()[:16]}.json")
 
 
 def _continue_random_states() -> RandomStates:
@@ -164,4 +174,4 @@ _ARGUMENTS: Final = list(sys.argv)
 _FOLDER: Final = _read_start_folder()
 _VARIABLES: Final = _read_inherited_variables()
 _RANDOM_FILE: Final = _name_random_file()
-_RANDOM_STATES: Final = _continue_random_states()
+_random_states = _continue_random_states()

@@ -18,7 +18,9 @@ Special cases (Failures):
   as an unseeded adapter, the run warns you and loses its merges.
 """
 
+import atexit
 import math
+import os
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
@@ -35,6 +37,7 @@ from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting
 from gradientmail_core.job.ending import Ending, describe_endings, digest_weights, is_sound, read_endings
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS
 from gradientmail_core.protocol.strict_json import canonical_json
+from gradientmail_core.protocol.training_records import STOPPED
 from gradientmail_core.session.driver.session_job import SessionJob
 from gradientmail_core.session.runtime.joining import Joined
 from gradientmail_core.session.runtime.metrics import find_still_training, summarize
@@ -58,6 +61,7 @@ from gradientmail_core.session.trainings.earlier_trainings import NewModelGuard
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import backup_parameters
 from gradientmail_core.utils.clock import DeadlineExceeded, SystemClock
+from gradientmail_core.utils.launch_environment import LAUNCHED, REPORT, RESUME, name_switch
 
 WARNING_BAR = "!" * 79
 """Frames the warnings that a user must not overlook."""
@@ -83,7 +87,7 @@ def _compare_endings(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
             logger.warning(
                 f"{WARNING_BAR}\nGradientMail: THE JOB IS NOT FINISHED, and no other machine trains. The model that "
                 f"your script has now contains {len(share.done):,} of the job's {share.job.steps:,} steps. To finish "
-                f"it, run the same command again.\n{WARNING_BAR}"
+                f"it, start again with {name_switch(RESUME)}.\n{WARNING_BAR}"
             )
         return ""
 
@@ -115,6 +119,19 @@ def _compare_endings(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
     if skipped := share.skipped:
         state += f", except for {describe_steps(skipped)}, which gave NaN"
     return f"{state}. {describe_endings(endings)}".rstrip(". ")
+
+
+def _note_stop(parts: Parts, waiting: Waiting) -> None:
+    """After Ctrl-C, mark the job as stopped, so that no start continues it unasked, and say how to ask."""
+    with suppress(DeadlineExceeded, MailboxError):
+        waiting.loop.run(parts.host.clock.within(INTERRUPTED_LEAVE_SECONDS, parts.host.mailbox.put(STOPPED, b"1")))
+    if not (LAUNCHED in os.environ and REPORT in os.environ):  # otherwise the launcher has the last word
+        atexit.unregister(_advise_resuming)
+        atexit.register(_advise_resuming)
+
+
+def _advise_resuming() -> None:
+    logger.warning("GradientMail: Stopped. To continue the training, start again with %s.", name_switch(RESUME))
 
 
 def choose_close_timeout(given: float | None, lease_timeout: float) -> float:
@@ -312,6 +329,7 @@ class Exit:
         self._clock = clock
         self._close_timeout = close_timeout
         self._leaving: Leaving | None = None
+        self._is_interrupted = False
         self._ends_on_sigterm = False
         self._restore_tracebacks: Callable[[], None] = lambda: None
 
@@ -352,6 +370,7 @@ class Exit:
             is_interrupted: Whether Ctrl-C is the cause.
         """
         if is_interrupted:
+            self._is_interrupted = True
             self._restore_tracebacks = lambda: None  # the exception is still on its way
             shorten_interrupts()
         if self._state.has_ended or self._state.waiting is None:
@@ -469,6 +488,8 @@ class Exit:
             seconds = math.inf if leaving is ABORTED else leaving.seconds_left(self._clock.now())
             others = () if is_complete else joined.waiting.loop.run(find_still_training(self._parts, seconds))
             self._parts.host.emit(summarize(self._parts, joined.learner, others))
+            if self._is_interrupted and self._parts.host.splits_work and not is_complete:
+                _note_stop(self._parts, joined.waiting)
 
         TERMINATION.release_signal(self)
         self._restore_tracebacks()

@@ -91,6 +91,7 @@ from gradientmail_core.session.trainings.earlier_trainings import NewModelGuard
 from gradientmail_core.session.trainings.loop_route import LoopRoute, add_split
 from gradientmail_core.session.trainings.run_finder import RunFinder
 from gradientmail_core.session.trainings.stage import Stage
+from gradientmail_core.session.trainings.start import begin_script_start
 from gradientmail_core.sinks.console_messages import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.utils.clock import SystemClock
@@ -261,6 +262,8 @@ class Session:
             )
         if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
             raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")
+        if on is not None:
+            begin_script_start(mailbox)
         if is_launched():  # the command's flags set what the script leaves out
             node = read_variable(ENV_PREFIX + "NODE") if node is None else node
             role = read_variable(ENV_PREFIX + "ROLE") if role is None else role
@@ -299,7 +302,7 @@ class Session:
         self._arrival = Arrival()
         self._start_step = start_step
         self._route: LoopRoute | None = None
-        if split_work and (is_launched() or start_step is not None):
+        if split_work:
             finder = RunFinder(mailbox, node, secret, lease_timeout, _tell, encrypt=encrypt)
             is_remote = remote_checkpoint is not None
             self._route = LoopRoute(finder, _tell, self, start_step, has_remote_checkpoint=is_remote)
@@ -494,19 +497,12 @@ class Session:
         self._route.wait_for_job()
         return own_steps, self._route.count_earlier(own_steps)
 
-    def _note_split(self, *, is_over: bool) -> bool:
-        """Record that the job has accepted the loop, and return whether it may just fetch a finished job's model.
-
-        Args:
-            is_over: Whether the job is finished. If the loop then gets its model, the user is told so.
-        """
-        if self._route is None:
-            return False
-        self._route.confirm()
-        may_pass = self._route.destination.may_pass
-        if is_over and may_pass:
-            self._route.tell_pass()
-        return may_pass
+    def _note_split(self, *, is_over: bool) -> None:
+        """Record that the job has accepted the loop. If it is over, tell the user that the loop only gets its model."""
+        if self._route is not None:
+            self._route.confirm()
+            if is_over:
+                self._route.tell_pass()
 
     def attach(self, optimizer: object, samples: int = 1) -> Self:
         """Join the run, and count each step of ``optimizer`` from now on. Then don't call :meth:`step`.
@@ -841,9 +837,7 @@ class Session:
             An iterable over this node's batches. Use it in place of ``data``.
 
         Raises:
-            RunMismatch: The run shares another job.
-            RunFinished: The run has finished this job. Under ``gradientmail run``, the loop instead gets the final
-                model and no batches.
+            RunMismatch: The mailbox's training differs and is unfinished, or is equal and has ended.
             SessionClosed: The session isn't joined.
         """
         if not self.is_joined:

@@ -103,7 +103,6 @@ class Reporter(Sink):
         self._is_overruled = False
         self._postponed: list[str] = []  # the line of a join that may be taken back, or of an early first merge
         self._is_taken_back = False
-        self._is_interrupted = False
         self._leaves_early = False
         self._has_summed_up_job = False
         self._has_next_stage = False
@@ -174,7 +173,6 @@ class Reporter(Sink):
             case NodeGone(left=True):
                 self._partners.discard(event.node)
             case NodeInterrupted():
-                self._is_interrupted = True
                 self._leaves_early = True
             case JobSummary():
                 self._has_summed_up_job = True
@@ -277,10 +275,7 @@ class Reporter(Sink):
         """Return the closing line of a job, with this node's share of the steps only if that is exact."""
         # The first merges after a join have steps from before it, and the last steps before a stop aren't merged.
         is_exact = not (self._has_missed_steps or self._leaves_early)
-        text = event.describe(with_share=is_exact or not event.own_steps)
-        if event.missing_steps and self._is_interrupted and REPORT not in os.environ:
-            return f"{text}. To continue, start the same training again"
-        return text
+        return event.describe(with_share=is_exact or not event.own_steps)
 
     def _describe_joining(self, event: RunJoined) -> str:
         """Return the message that this node has joined the run, with the other nodes and the run's progress.

@@ -61,7 +61,14 @@ def describe_content(text: str, started_at: float) -> Content:
         files.append(_digest_text(repr(unread)))
     # The project's own folder also holds the logs, the results and often the mailbox.
     holds_project = os.path.join(os.getcwd(), "").startswith(os.path.join(os.path.realpath(path), ""))
-    return Content(" ".join(files), " ".join(written), is_file, is_output=holds_project or not files)
+    return Content(" ".join(files), " ".join(written), is_output=holds_project)
+
+
+def list_change_times(text: str) -> Iterator[float]:
+    """Yield when each file that ``text`` names was last changed, in seconds since 1970."""
+    for _, file in itertools.islice(_list_files(os.path.expanduser(text)), LISTED_FILES):
+        with suppress(OSError):
+            yield os.path.getmtime(file)
 
 
 def _list_files(text: str) -> Iterator[tuple[str, str]]:

@@ -31,6 +31,7 @@ from gradientmail_core.mailbox.urls import (
     find_scheme,
     parse_s3_url,
 )
+from gradientmail_core.utils.launch_environment import START
 from gradientmail_core.utils.user_text import ENV_PREFIX, clean_text
 
 OF_THIS_MACHINE: Final = tuple(
@@ -94,7 +95,7 @@ def select_settings(environment: Mapping[str, str]) -> dict[str, str]:
     These are the ``GRADIENTMAIL_*`` settings that aren't specific to one machine, and a few switches such as
     ``WANDB_MODE``.
     """
-    names = [name for name in environment if name.startswith(ENV_PREFIX) or name in (*SWITCHES, OLDER_SEEDS)]
+    names = [name for name in environment if name.startswith(ENV_PREFIX) or name in (*SWITCHES, OLDER_SEEDS, START)]
     return {"PYTHONHASHSEED": "0"} | {name: environment[name] for name in names if name not in OF_THIS_MACHINE}
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
+import json
 import os
 import sys
 import weakref
@@ -25,6 +26,8 @@ LOADS = "_GRADIENTMAIL_LOADS"
 """Set on the user's computer if the command may get hosts."""
 RANDOM_STATES = "_GRADIENTMAIL_RANDOM_STATES"
 """Set on a host that a script has started with ``on=``."""
+START = "_GRADIENTMAIL_START"
+"""The fields of the command's ``Start``, as JSON."""
 OLDER_SEEDS = "_GRADIENTMAIL_OLDER_SEEDS"
 """Set if the mailbox holds a job that a version up to 0.8.0 has begun."""
 CHAT_TEMPLATES = "transformers.utils.chat_template_utils"
@@ -229,7 +232,7 @@ class Hooks(ImportHooks):
         else:
             folder = f"{os.environ[VARIABLE]}-starts" if os.environ[VARIABLE] else ""
             module = importlib.import_module("gradientmail_seeding")
-            seeding = module.Seeding(_wrap, self._is_joined, folder)
+            seeding = module.Seeding(_wrap, self._is_joined, folder, _read_seeds())
             self._before_join = seeding.free_number
         ImportHooks(seeding.changes).install()
 
@@ -344,8 +347,13 @@ def _splits_work() -> bool:
     return os.environ.get("GRADIENTMAIL_SPLIT_WORK") == "1"
 
 
+def _read_seeds() -> str:
+    """Return the hexadecimal number that was drawn for this start, or an empty string if it has none."""
+    return str(json.loads(os.environ.get(START, "{}")).get("seeds", ""))
+
+
 def _seed_stream_shuffle(module: Any) -> None:
-    """Patch ``IterableDataset.shuffle`` of ``datasets`` to use the seed 0 in a shared job if it gets no seed.
+    """Patch ``IterableDataset.shuffle`` of ``datasets`` to use the start's seed in a shared job if it gets no seed.
 
     Without a seed, that method ignores the global generators, so each machine would get another order.
     """
@@ -353,7 +361,9 @@ def _seed_stream_shuffle(module: Any) -> None:
     def shuffle(
         original: Callable[..., object], stream: object, seed: object = None, *args: object, **kwargs: object
     ) -> object:
-        return original(stream, 0 if seed is None and _splits_work() else seed, *args, **kwargs)
+        if seed is None and _splits_work():
+            seed = int(_read_seeds()[:8] or "0", 16)
+        return original(stream, seed, *args, **kwargs)
 
     _wrap(module.IterableDataset, "shuffle", shuffle)
 

@@ -1,8 +1,8 @@
 """Seeds the global generators that the script hasn't, so that all machines build the same data and model.
 
-A seed is a hash of where the command is: in which process, and at which *place* in it. The places are the start, each
-new layer, and each shuffle or split. So nothing depends on what was drawn before the last place, which a cache may have
-skipped.
+A seed is a hash of the start's own random number, and of where the command is: in which process, and at which *place*
+in it. The places are the start, each new layer, and each shuffle or split. So nothing depends on what was drawn before
+the last place, which a cache may have skipped.
 
 Like the hooks, this needs only the standard library of Python 3.7.
 
@@ -59,12 +59,14 @@ class Seeding:
         wrap: ``wrap(owner, name, around)`` replaces a function with one that calls ``around(original, ...)``.
         is_training: Returns whether this process is in a run right now.
         folder: The folder in which the command's processes claim their numbers; empty if there is none.
+        seeds: The start's own random number. Empty in a mailbox that the user has named, where machines start apart.
 
     Attributes:
         changes: For each module name, the function that patches it. The import hooks call these.
     """
 
-    def __init__(self, wrap: Callable[..., None], is_training: Callable[[], bool], folder: str) -> None:
+    def __init__(self, wrap: Callable[..., None], is_training: Callable[[], bool], folder: str, seeds: str) -> None:
+        self._seeds = seeds
         self._wrap = wrap
         self._is_training = is_training
         self._visits: Counter[str] = Counter()
@@ -195,7 +197,7 @@ class Seeding:
         rank = _find_rank()
         process = self._process_label if rank == self._first_rank else ""  # a worker has become a rank
         non_data_parts = () if is_for_data else (self._machine_salt, self._program, rank or "0")
-        return hashlib.blake2s(repr((process, place, non_data_parts)).encode(), digest_size=8).digest()
+        return hashlib.blake2s(f"{self._seeds}{(process, place, non_data_parts)}".encode(), digest_size=8).digest()
 
     def _count_visit(self, place: str) -> str:
         """Count one more visit to a place in the script, and return the place with that count, so that seeds differ."""

@@ -16,6 +16,7 @@ from gradientmail_core.session.admin.download import open_read_only
 from gradientmail_core.session.driver.job_data import has_older_job
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
 from gradientmail_core.session.runtime.environment_variables import read_switch
+from gradientmail_core.session.trainings.start import read_start
 from gradientmail_core.utils.user_text import ENV_PREFIX
 
 T = TypeVar("T")
@@ -24,8 +25,9 @@ T = TypeVar("T")
 class EarlyAgreement:
     """Lets machines agree on values through the ``mailbox`` before they have joined a run.
 
-    The first proposal counts, for all trainings in the mailbox. If the store fails, this machine uses its own values
-    from then on, and the error is left for the join to report.
+    The first proposal counts for all trainings that have the same random numbers. In the project's own mailbox, a new
+    start therefore agrees again. If the store fails, this machine uses its own values from then on,
+    and the error is left for the join to report.
     """
 
     def __init__(
@@ -48,7 +50,7 @@ class EarlyAgreement:
             The agreed value, or None if it is damaged. It is ``proposal`` itself if the store fails, or if the job
             began in a release that didn't agree on such values.
         """
-        name = f"{subject}-{digest(json.dumps(settings)):.16}"
+        name = f"{subject}-{digest(read_start().seeds + json.dumps(settings)):.16}"
         text = json.dumps(proposal).encode()
 
         async def agree(host: Host) -> bytes:

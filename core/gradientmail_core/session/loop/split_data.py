@@ -28,7 +28,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from gradientmail_core.adapters.objects.script_object import ScriptObject
-from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.step_sets import StepSet
@@ -48,7 +48,6 @@ from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames
 from gradientmail_core.session.outputs.earlier_files import EarlierFiles
 from gradientmail_core.session.outputs.output_warnings import find_output_warnings
 from gradientmail_core.session.outputs.script_outputs import ScriptOutputs
-from gradientmail_core.session.runtime.joining import check_steps_left
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.runtime.signals import unfinished_loops
 from gradientmail_core.utils.launch_environment import is_launched
@@ -80,7 +79,7 @@ class SplitData(Generic[T]):
         url: str,
         abort: Callable[[str], None],
         start: tuple[int, int],
-        note_split: Callable[[bool], bool],  # is told whether the job is over, and answers whether that is allowed
+        note_split: Callable[[bool], None],  # is told whether the job is over
         adapter: Any,
         outputs: ScriptOutputs | None,
         names: LoopNames,
@@ -115,11 +114,8 @@ class SplitData(Generic[T]):
         self._driver = Driver(own_order=own_order)
         try:
             self._driver.open(on_leader, plan, StepSet.between(0, steps_before_run), adapter)
-            is_job_over = self._driver.stop_step is not None or self._driver.position >= self.steps
-            accepts_finished_job = note_split(is_job_over)
-            if not accepts_finished_job:
-                self._check_steps_left()
-        except (RunMismatch, RunFinished) as error:
+            note_split(self._driver.stop_step is not None or self._driver.position >= self.steps)
+        except RunMismatch as error:
             abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
             raise
 
@@ -162,17 +158,6 @@ class SplitData(Generic[T]):
             self._assign_outputs(is_over=len(self._driver.find_done_steps()) >= self.steps)
         if names.counter and self._variables.has(names.counter):  # a `while` tests it before the first batch
             self._counter.show(min(self._driver.position, self.steps - 1))
-
-    def _check_steps_left(self) -> None:
-        """Raise :class:`RunFinished` if the job has stopped early, or is complete and the loop has no checkpoint."""
-        if self._driver.stop_step is not None:
-            raise RunFinished(
-                f"Nothing is left to train: the run at {self._url} stopped early, at step {self._driver.stop_step:,}.",
-                "Get its model with `gradientmail export`. For a new run, use another mailbox.",
-            )
-        check_steps_left(
-            self._url, run_step=self._driver.position, trained_steps=self._start_step, last_step=self.steps
-        )
 
     @property
     def position(self) -> int:

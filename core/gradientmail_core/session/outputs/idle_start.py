@@ -24,9 +24,10 @@ from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.keys import COMMITS, JOB
 from gradientmail_core.session.outputs.file_watch import FileWatcher, unwatched, watching
 from gradientmail_core.session.outputs.files_set_aside import FilesSetAside, begins_with, find_hidden_path, is_equal
-from gradientmail_core.session.runtime.environment_variables import CONTINUE_PREVIOUS, read_switch
+from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.runtime.signals.program_end import call_at_exit
 from gradientmail_core.session.trainings.command_history import find_command_start
+from gradientmail_core.utils.launch_environment import CONTINUE_PREVIOUS
 
 SAVING_SECONDS: Final = 15 * 60
 """How long after a job's end its script may still save. A later file is more likely from a run in another mailbox."""

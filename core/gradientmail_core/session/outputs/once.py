@@ -8,11 +8,15 @@ from typing import TypeAlias
 from gradientmail_core.engine.run import Host
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.admin.download import open_read_only
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
+from gradientmail_core.session.trainings.command_history import LATEST, read_visits
+from gradientmail_core.session.trainings.start import read_start
+from gradientmail_core.session.trainings.training_log import open_log
 
 Request: TypeAlias = Callable[[Host], Coroutine[object, None, bool]]
 """An async function that uses a node's mailbox, and answers yes or no."""
@@ -58,7 +62,24 @@ def is_first(
         if is_first("upload", mailbox=session.mailbox_url):
             model.push_to_hub("my-model")
 
+    Each training has its own tasks. A call counts for the script's latest training, or else for its first.
+
     ``secret`` is that of the run, by default ``GRADIENTMAIL_SECRET``. A script that trains alone has an empty
     ``mailbox``, or None, and the answer is then always True.
     """
-    return not mailbox or ask(Once(task).take, mailbox, secret)
+    if not mailbox:
+        return True
+    visits = read_visits(LATEST)
+    scope = visits[-1].record.training if visits else _name_upcoming(mailbox, secret)
+    return ask(Once(f"{task} in {scope}").take, mailbox, secret)
+
+
+def _name_upcoming(mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None) -> str:
+    """Return a name for the training that this command has yet to join, on which its machines agree."""
+    start = read_start()
+    if start.seeds:
+        return start.seeds
+    with open_log(mailbox, secret, False, LEASE_TIMEOUT) as log:
+        stored = map(log.find_progress, {record.training for record in log.records})
+        ended = [progress for progress in stored if not progress.is_active and progress.state != "lost"]
+        return f"number {len(ended) + len(log.removed)}"

@@ -57,6 +57,7 @@ _ENV_ARGUMENTS: Final = (
     "preemption_file",
     "split_work",
     "join_anyway",
+    "resume",
     "continue_previous",
     "min_nodes",
     "encrypt",
@@ -74,7 +75,6 @@ SHARED_VARIABLES: Final = tuple(
 )
 """The variables that a further machine of the run should set to the same values as this one."""
 ALGORITHM: Final = "GRADIENTMAIL_ALGORITHM"
-CONTINUE_PREVIOUS: Final = "GRADIENTMAIL_CONTINUE_PREVIOUS"
 
 
 def mailbox_from_env(environment: Mapping[str, str]) -> str:

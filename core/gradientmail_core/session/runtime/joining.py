@@ -22,7 +22,7 @@ from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live_key
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.runtime.arrival import Arrival
-from gradientmail_core.session.runtime.environment_variables import CONTINUE_PREVIOUS, read_switch
+from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.runtime.notebook_reruns import find_finished
 from gradientmail_core.session.runtime.pattern_requests import SessionPatterns
 from gradientmail_core.session.runtime.resuming import Resuming
@@ -31,7 +31,7 @@ from gradientmail_core.session.runtime.wiring import Parts
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, run_lacks_outside_tensors
 from gradientmail_core.utils import large_arrays
-from gradientmail_core.utils.launch_environment import is_launched
+from gradientmail_core.utils.launch_environment import CONTINUE_PREVIOUS
 
 logger = logging.getLogger("gradientmail")
 
@@ -88,9 +88,8 @@ def join_run(
     getattr(model, "note_joined", lambda: None)()
     resuming.start_saving()
 
-    # Warn if the node continues an idle run by accident.
-    # Under the launcher, another training gets a run of its own, so an old job is no mistake.
-    is_intended = parts.statistics.has_resumed or (host.splits_work and is_launched())
+    # Warn if the node continues an idle run by accident. A job's run was chosen on purpose.
+    is_intended = parts.statistics.has_resumed or host.splits_work
     if engine.rounds_seen and not earlier.is_training and not is_intended:
         waiting.run(_report_old_run(host, earlier, parts.statistics.joined_at or learner.state.global_step))
     return Joined(learner, waiting, SessionPatterns(host, engine, waiting.loop, pause_and_wait), first_processes)

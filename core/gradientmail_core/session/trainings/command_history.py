@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from gradientmail_core.events import logger
 from gradientmail_core.mailbox import Mailbox
@@ -18,7 +19,7 @@ from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import Identity, TrainingRecord, parse_training
 from gradientmail_core.session.trainings.earlier_trainings import name_mailbox
-from gradientmail_core.session.trainings.same_training import COMMAND, Comparison
+from gradientmail_core.session.trainings.same_training import Comparison
 from gradientmail_core.utils.launch_environment import find_command_mark
 from gradientmail_core.utils.process_start import find_process_start
 
@@ -38,6 +39,8 @@ class Visit:
     has_ended: bool = False
 
 
+LATEST: Final = "latest"
+"""The key of the visits in the mailbox that this command has used last."""
 _VISITS: dict[str, list[Visit]] = {}
 
 
@@ -59,6 +62,8 @@ def write_visits(key: str, visits: list[Visit]) -> None:
 
     If the file can't be written, this only logs a warning.
     """
+    if key != LATEST:
+        write_visits(LATEST, visits[-1:])
     _VISITS[key] = visits
     if (path := _find_file(key)) is None:
         return
@@ -101,7 +106,7 @@ def rewind(visits: Sequence[Visit], own: Identity, process: int) -> list[Visit]:
     """Return the trainings that a command has behind it, without those that it now repeats after a failure.
 
     If the last visit hasn't ended, the new training may repeat it. A new process may also repeat the first training of
-    any earlier process. The nearest of these visits that is about equal is dropped, with all that follow it.
+    any earlier process. The first of these visits that is equal is dropped, with all that follow it.
 
     Args:
         visits: The trainings that the command has visited, oldest first.
@@ -112,15 +117,7 @@ def rewind(visits: Sequence[Visit], own: Identity, process: int) -> list[Visit]:
         return [*visits]
     is_restarted = visits[-1].process != process
     process_starts = [n for n, visit in enumerate(visits) if n == 0 or visit.process != visits[n - 1].process]
-
-    distances = {}
-    for index in (*reversed(process_starts if is_restarted else []), len(visits) - 1):  # the first wins a tie
-        comparison = Comparison(own, visits[index].record.identity)
-        settings = comparison.compare_settings()
-        minor = comparison.compare_minor()
-        unexplained = comparison.drop_restored(minor)
-        is_near = unexplained in ([], [COMMAND]) or (is_restarted and COMMAND not in unexplained)
-        if is_near and not comparison.drop_restored(settings):
-            distances[index] = (len(settings), len(minor))
-    repeated = min(distances, key=distances.__getitem__, default=None)
-    return [*visits[:repeated]]
+    for index in (*reversed(process_starts if is_restarted else []), len(visits) - 1):
+        if not Comparison(own, visits[index].record.identity).list_differences():
+            return [*visits[:index]]
+    return [*visits]

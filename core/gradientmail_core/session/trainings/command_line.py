@@ -11,12 +11,10 @@ import sys
 import tomllib
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Final
 
-from gradientmail_core.adapters.description.file_contents import describe_content, digest_file
-from gradientmail_core.compat.older_commands import describe_older_input
+from gradientmail_core.adapters.description.file_contents import describe_content, digest_file, list_change_times
 from gradientmail_core.protocol.training_records import IN_FILE, POSITIONAL, SCRIPT, Command, Content
 from gradientmail_core.session.trainings import machine_options
 from gradientmail_core.session.trainings.machine_options import BATCH_FACTORS, MAX_OPTIONS, encode_value, is_among
@@ -41,28 +39,23 @@ def describe_command(
         known: Names of further options that the trainer knows to be the machine's.
     """
     options: dict[str, str] = {}
-    own_options: dict[str, str] = {}
     paths: dict[str, Content] = {}
-    inputs: dict[str, str] = {}
     batch = 1
     folders = {os.path.abspath(folder) for folder in outputs} - {os.getcwd()}
     listed = _list_options(words[1:])
     for name, label, text in itertools.islice(listed, MAX_OPTIONS):
-        while label in options or label in own_options:  # from a second configuration
-            label = f"+{label}"
-        value = encode_value(text.replace(os.path.join(os.getcwd(), ""), ""))  # a host has the project elsewhere
         # A bare word may be a setting, after which the script names its output.
         is_output = os.sep in text and os.path.abspath(text) in folders
         if is_output or name in known or machine_options.is_machine_option(name, text):
-            own_options[label] = value
             batch *= int(text) if is_among(name, BATCH_FACTORS) and text.isdecimal() else 1
             continue
-        options[label] = value
+        while label in options:  # from a second configuration
+            label = f"+{label}"
+        options[label] = encode_value(text.replace(os.path.join(os.getcwd(), ""), ""))  # hosts have it elsewhere
         if text and text.isprintable() and not machine_options.is_number(text):
             content = describe_content(text, started_at)
-            if content.files or machine_options.is_location(text):
+            if content.files:
                 paths[label] = content
-                inputs |= describe_older_input(label, text)
     if rest := list(listed):
         options["further options"] = encode_value(rest)
 
@@ -70,7 +63,13 @@ def describe_command(
     for name, path in itertools.islice(list_code(words[0]).items(), MAX_OPTIONS):
         with suppress(OSError):
             code[name] = digest_file(path)
-    return Command(options, inputs, code, str(batch), own_options, paths)
+    return Command(options, code, str(batch), paths)
+
+
+def was_written(label: str, first: float, last: float) -> bool:
+    """Return whether a file that this process's option ``label`` names was last changed between these two times."""
+    texts = [text for _, other, text in _list_options(sys.argv[1:]) if other == label.lstrip("+")]
+    return any(first <= changed_at <= last for text in texts for changed_at in list_change_times(text))
 
 
 def _parse_arguments(words: Sequence[str]) -> dict[str, list[str]]:
@@ -166,18 +165,17 @@ def _is_project_file(path: str) -> bool:
     return path.endswith(".py") and not is_installed and not path.startswith(libraries)
 
 
-@cache
-def digest_command() -> str:
-    """Return one digest of all of this process's arguments.
+def digest_command(words: Sequence[str]) -> str:
+    """Return one digest of all words of a command line.
 
     A script, a configuration or a data file counts by its content. The working directory and the local rank don't
     count.
     """
     result = hashlib.sha256()
-    for word in sys.argv:
+    for place, word in enumerate(words):
         content = os.fsencode(word.replace(os.getcwd(), "."))
         path = word.rpartition("=")[2]
-        if word is sys.argv[0]:  # each machine has its own environment
+        if not place:  # each machine has its own environment
             content = os.fsencode(os.path.basename(word))
         if path.endswith(_READ_SUFFIXES) and os.path.isfile(path):
             with suppress(OSError), open(path, "rb") as file:

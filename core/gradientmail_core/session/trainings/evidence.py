@@ -1,39 +1,36 @@
 """Adds the command, the weights, the data and the kind of machine to a training's description.
 
-These are the facts by which a launched command is compared:
+These are the facts by which two trainings are compared, besides the trainer's settings:
 
 * The model: its layers, its configuration and frozen weights, and some of its initial weights.
 * The data: its size, and up to 2,048 samples without their random augmentation.
 * The options: those of the command, the trainer and the optimizer, and the entries of a YAML, TOML or JSON
   configuration that the command names.
 * The files that the options name. ``file_contents.py`` says how much of them is read.
-* The code: the script, and the modules of its project that it has imported. A constant in the loss is only an edit.
+* The code: the script, and the modules of its project that it has imported.
 """
 
-import itertools
 import platform
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
 from gradientmail_core.adapters.description.data_probes import probe_data
 from gradientmail_core.adapters.description.initial_weights import describe_weights
 from gradientmail_core.protocol.records import digest
-from gradientmail_core.protocol.training_records import Command, Evidence, Identity
+from gradientmail_core.protocol.training_records import Evidence, Identity
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.trainings.command_history import find_command_start
 from gradientmail_core.session.trainings.command_line import describe_command, digest_command
-from gradientmail_core.session.trainings.same_training import NO_FILES
-from gradientmail_core.utils.launch_environment import is_launched
 
 _LIBRARIES: Final = ("torch", "transformers", "trl", "peft", "diffusers", "lightning", "pytorch_lightning", "mlx_lm")
-_own_command: list[Command] = []
-"""This process's command, once it is described. Later edits of its files don't reach the process."""
+_commands: dict[tuple[str, ...], Identity] = {}
+"""This process's command by its words, once it is described. Later edits of its files don't reach the process."""
 
 
 def add_command(own: Identity, outputs: Collection[object] = (), known: Collection[str] = ()) -> Identity:
-    """Return a training's description with this process's command in detail, if that is launched.
+    """Return a training's description with this process's command.
 
     A plugin calls this before :func:`add_evidence` to say what its trainer knows.
 
@@ -42,55 +39,30 @@ def add_command(own: Identity, outputs: Collection[object] = (), known: Collecti
         outputs: The folders in which the trainer saves, or None for those that it lacks.
         known: Names of further options that are the machine's.
     """
-    if not is_launched():
-        return own
-    if not _own_command:
-        folders = [str(folder) for folder in outputs if folder]
-        _own_command.append(describe_command(sys.argv, find_command_start(), folders, known))
-    return replace(own, evidence=Evidence(_own_command[0]))
+    words = tuple(sys.argv)
+    if words not in _commands:
+        command = describe_command(words, find_command_start(), [str(folder) for folder in outputs if folder], known)
+        _commands[words] = Identity(command=digest_command(words), evidence=Evidence(command))
+    return replace(own, command=_commands[words].command, evidence=_commands[words].evidence)
 
 
 def add_evidence(own: Identity, model: object, *, trusts_seed: bool = True) -> Identity:
-    """Return a training's description with a digest of this process's command.
-
-    Under ``gradientmail run`` or with ``on=``, it also gets its ``evidence``: the command in detail, some initial
-    weights, and the kind of machine.
+    """Return a training's description with this process's command, some initial weights, and the kind of machine.
 
     Args:
         own: The description so far.
         model: The adapter of the model.
         trusts_seed: Whether PyTorch's current seed is the one with which the model was initialized.
     """
-    own = add_command(replace(own, command=digest_command()))
-    if own.evidence is None:
-        return own
+    own = add_command(own)
     adapter = getattr(model, "mirrored", model)
     weights = describe_weights(adapter, find_module(adapter), trusts_seed=trusts_seed)
-    return replace(own, evidence=replace(own.evidence, weights=weights, machine=_describe_machine()))
+    return replace(own, evidence=replace(own.evidence or Evidence(), weights=weights, machine=_describe_machine()))
 
 
 def add_data(own: Identity, data: object) -> Identity:
-    """Return a training's description with digests of the samples in ``data``, which is a loader or a list.
-
-    A description without ``evidence`` is returned unchanged.
-    """
-    return own if own.evidence is None else replace(own, evidence=replace(own.evidence, data=probe_data(data)))
-
-
-def mark_outputs(own: Identity, stored: Iterable[Identity]) -> Identity:
-    """Return ``own`` with those paths marked as outputs at which one of the ``stored`` trainings has found nothing.
-
-    In a sweep, only the first training finds its output folder empty.
-    """
-    if own.evidence is None:
-        return own
-    command = own.evidence.command
-    earlier = [other.evidence.command for other in stored if other.evidence and other.evidence.command.has_all_options]
-    paths = dict(command.paths)
-    for other, label in itertools.product(earlier, paths):
-        if other.options.get(label) == command.options[label] and other.paths.get(label, NO_FILES).is_output:
-            paths[label] = replace(paths[label], is_output=True)
-    return replace(own, evidence=replace(own.evidence, command=replace(command, paths=paths)))
+    """Return a training's description with digests of the samples in ``data``, which is a loader or a list."""
+    return replace(own, evidence=replace(own.evidence or Evidence(), data=probe_data(data)))
 
 
 def _describe_machine() -> str:

@@ -26,7 +26,7 @@ def wait_for_chosen(log: TrainingLog, passed: Collection[str]) -> TrainingRecord
         passed: The ids of the trainings that this machine's command has behind it.
 
     Returns:
-        None if this machine chooses by itself: it leads, or the mailbox has one run without any record.
+        None if this machine chooses by itself: it leads.
     """
     for _ in log.poll():
         lead = wait_for_lead(lambda lead: any(training not in passed for training in lead.trainings))
@@ -40,6 +40,6 @@ def wait_for_chosen(log: TrainingLog, passed: Collection[str]) -> TrainingRecord
         chosen = next(filter(None, map(stored.get, upcoming)), None)
         if chosen is not None and log.find_stages(log.find_beginning(chosen.training)):
             return chosen
-        if lead.is_own or (log.first_run is not None and not log.records):
+        if lead.is_own:
             break
     return None

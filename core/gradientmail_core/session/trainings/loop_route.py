@@ -66,27 +66,25 @@ class LoopRoute(Route):
         self._start_step = start_step
         self._has_remote_checkpoint = has_remote_checkpoint
         self._has_checkpoint = False
-        self._awaits_data = False
         self._restore_weights: Callable[[], None] | None = None
 
     def show_data(self, describe: Callable[[Identity], Identity]) -> None:
         """Check the choice of the run again, now that the loop's data and length are known.
 
         If they belong to another training, the session leaves, the model gets its own weights back, and the session
-        joins the right run. This has an effect only once, and only under ``gradientmail run`` or with ``on=``.
+        joins the right run. This has an effect only once.
 
         Args:
             describe: Adds the data and the length to the training's description.
 
         Raises:
-            RunMismatch: The loop has already restored a remote checkpoint of the wrong training.
+            RunMismatch: The start is refused, or the loop has restored a remote checkpoint of another training.
         """
-        if self.request is None or not self._awaits_data:
+        if self.request is None or self.request.is_complete:
             return
-        request = replace(self.request, identity=describe(self.request.identity))
+        request = replace(self.request, identity=describe(self.request.identity), is_complete=True)
         restore_weights = self._restore_weights
         self.request = request
-        self._awaits_data = False
         self._restore_weights = None
         if self.finder.complete(request) or restore_weights is None:
             self._session._resuming.take_handover()
@@ -112,12 +110,13 @@ class LoopRoute(Route):
         optimizer = session._optimizer()
         self._has_checkpoint = session._resuming.has_own_checkpoint or bool(getattr(optimizer, "state", None))
         identity = identify_loop(model, optimizer, self._start_step, has_checkpoint=self._has_checkpoint)
-        self._awaits_data = identity.evidence is not None
-        return Request(identity, Stage(), model, saved_run=session._saved_run, can_move=self._start_step is not None)
+        can_move = self._start_step is not None
+        return Request(identity, Stage(), model, session._saved_run, can_move=can_move, is_complete=False)
 
     def _enter(self, arrival: Arrival) -> None:
         """Join the run of ``destination``. If that may be the wrong one, back up the model's weights first."""
-        if self._awaits_data and self.finder.has_found and self._restore_weights is None:
+        is_unsure = self.request is not None and not self.request.is_complete
+        if is_unsure and self.finder.has_found and self._restore_weights is None:
             parts = self._session._parts
             layouts = parts.algorithm.partition.layouts(parts.model.schema, parts.algorithm.fragments)
             self._restore_weights = backup_parameters(parts.model, layouts)

@@ -27,8 +27,6 @@ BATCH_FACTORS: Final = (
     "grad_accum_steps accum_iter"
 )
 """Machines may differ in these. Only the samples in a step belong to the training."""
-CHECKPOINTS: Final = "resume resume_from resume_from_checkpoint ckpt_path resume_adapter_file"
-"""What these load counts by its step and its weights."""
 _NAMES_BY_VALUE: Final = {
     # Numbers, lists of numbers, and switches
     r"[-\d.,\[\] ]*|true|false|none|auto": (
@@ -59,7 +57,7 @@ _NAMES_BY_VALUE: Final = {
         "logging_dir default_root_dir dirpath project"
     ),
     r".*": (
-        f"{CHECKPOINTS} "
+        "resume resume_from resume_from_checkpoint ckpt_path resume_adapter_file "  # these count by what they load
         "device node mailbox master_addr dist_url dist_backend run_name project_name wandb_project "
         "wandb_entity wandb_run_name hf_token report_to log_level log_level_replica logging_strategy save_strategy "
         "hub_token hub_model_id hub_strategy hub_revision trackio_space_id trackio_bucket_id trackio_static_space_id "
@@ -141,18 +139,17 @@ def select_values(values: Mapping[str, object]) -> dict[str, str]:
 
 
 def encode_value(value: object) -> str:
-    """Return the text that stands for an option's value in a record, so that equal values are written alike.
+    """Return the text that stands for an option's value in a record.
 
-    * A number has one form, however it was written. True is ``"1"``. False, None and empty values are ``"0"``.
-    * Any other text is a digest that begins with ``#``, or with ``##`` if it may be a random name.
+    A number, a truth value and None are readable. Any other value is a digest that begins with ``#``, or with ``##`` if
+    it may be a random name.
     """
+    if isinstance(value, bool | None):
+        return str(value)
+    if isinstance(value, int | float):
+        return str(value) if isinstance(value, int) else f"{value:.12g}"
     text = str(list(value) if isinstance(value, tuple) else value)
-    if text.lower() in ("", "none", "null", "false", "no", "[]"):
-        return "0"
-    try:
-        return "1" if text.lower() == "true" else f"{float(text):.12g}"
-    except ValueError:
-        # Two marks show that it may be a random name. Hardly any method has three digits.
-        is_generated = not text.startswith("[") and sum(map(str.isdigit, text)) >= 3
-        marks = 2 * HASHED if is_generated else HASHED
-        return marks + digest(ascii(text))[:12]
+    if is_number(text):
+        return text
+    is_generated = not text.startswith("[") and sum(map(str.isdigit, text)) >= 3  # hardly any method has three digits
+    return (2 * HASHED if is_generated else HASHED) + digest(ascii(text))[:12]

@@ -106,8 +106,9 @@ class Route(ABC):
         self._run_on_leader(self.finder.confirm)
 
     def tell_pass(self) -> None:
-        """Tell the user that the job has finished before, so that this node only gets its model."""
-        self._tell(self.finder.describe_pass())
+        """At the end of a job, tell the user if this node only gets its model."""
+        if self.finder.has_found:
+            self._tell("This training has finished before, so this machine gets its model, and trains no step.")
 
     def finish(self) -> None:
         """Note that the training has ended, so that the command's next one is another."""

@@ -5,18 +5,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from gradientmail_core.engine.run_lookup import find_run
-from gradientmail_core.engine.same_model import compare_models, has_same_tensors
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord
-from gradientmail_core.session.runtime.joining import describe_joining
-from gradientmail_core.session.trainings.earlier_trainings import Succession
-from gradientmail_core.session.trainings.same_training import Comparison
 from gradientmail_core.session.trainings.stage import Stage, StoredStage
 from gradientmail_core.session.trainings.training_log import TrainingLog
 from gradientmail_core.tensors.model import Model
-from gradientmail_core.utils.launch_environment import is_launched
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,36 +22,25 @@ class Request:
         identity: The description that tells it from other trainings.
         stage: The stage of its checkpoint, or the one in which its process was last.
         model: The adapter of its model.
-        succession: How it relates to the last training of this process, or None if there was none.
         saved_run: The id of the run in which its checkpoint was saved, if known.
         decisions: The best scores and the early stopping state in its checkpoint, as JSON.
         can_move: Whether it knows its checkpoint's step. Only then can it move the job there, or notice such a move.
+        is_complete: False while a hand-written loop hasn't shown its data and length.
     """
 
     identity: Identity
     stage: Stage
     model: Model
-    succession: Succession | None = None
     saved_run: object = None
     decisions: str = ""
     can_move: bool = True
+    is_complete: bool = True
 
     @property
     def beginning(self) -> Beginning:
         """The beginning that a run would have if this node created it, with its checkpoint's step and decisions."""
         own = self.identity
         return Beginning(step=own.step, is_resumed=own.is_resumed and self.can_move, decisions=self.decisions)
-
-    @property
-    def next_stage(self) -> Stage | None:
-        """The stage after that of the process's last training, or None unless this is a further training.
-
-        A new callback that comes with the trained weights, or with a checkpoint, stands for a restart instead.
-        """
-        last = self.succession
-        if last is None or (not last.has_same_callback and (last.has_checkpoint or last.has_trained_model)):
-            return None
-        return last.stage.next(self.identity.step)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,15 +49,13 @@ class Destination:
 
     Attributes:
         stage: The run's stage in the mailbox.
-        beginning: Where the training's first run begins. None if the mailbox has no record of the training.
-        may_pass: Whether the node just gets the model if the job is finished, instead of :class:`RunFinished`.
+        beginning: Where the training's first run begins. None if the mailbox's run is no shared job.
         is_left_behind: Whether the node has a checkpoint, and the job has gone on to a stage with more trainable
             parameters.
     """
 
     stage: Stage
     beginning: Beginning | None = None
-    may_pass: bool = False
     is_left_behind: bool = False
 
 
@@ -98,14 +80,13 @@ def find_destination(
     is_left_behind = request.identity.is_resumed and len(stages) > 1
     stage = Stage(beginning.stage, tag=beginning.tag)
     for later in stages[:-1]:
-        if is_left_behind and _trains_same_tensors(log, later, request.model):
+        if is_left_behind and trains_same_tensors(log, later, request.model):
             stage = Stage(later.number, request.stage.first_step, beginning.tag)
             break
 
     if request.identity.step < beginning.step:
         tell(f"The job continues after step {beginning.step:,}, from another machine's checkpoint.")
-    has_later_training = any(other.beginning.stage > beginning.stage for other in log.records)
-    return Destination(stage, beginning, is_launched() or has_later_training, is_left_behind)
+    return Destination(stage, beginning, is_left_behind)
 
 
 def _agree_on_beginning(
@@ -120,7 +101,8 @@ def _agree_on_beginning(
     for waited in log.poll():
         beginning = log.find_beginning(record.training)
         stages = log.find_stages(beginning)
-        if stages and _is_ahead(log, request, record.training, tell):
+        if stages and is_further(log, request, record.training):
+            _check_processes(log, request.identity, record.training)
             log.append(replace(record, beginning=log.make_beginning(own)))
         elif stages or (beginning.step, beginning.is_resumed) == (own.step, own.is_resumed):
             return
@@ -131,13 +113,10 @@ def _agree_on_beginning(
             tell("Waiting for the machine that has the checkpoint.")
 
 
-def _is_ahead(log: TrainingLog, request: Request, training: str, tell: Callable[[str], None]) -> bool:
+def is_further(log: TrainingLog, request: Request, training: str) -> bool:
     """Return whether the training should move to this node's checkpoint, because that is further.
 
     A finished training or a fork never moves, and neither does a training for a checkpoint that it has saved itself.
-
-    Raises:
-        RunMismatch: The checkpoint is further, but the training began with another number of processes.
     """
     own = request.identity
     beginning = log.find_beginning(training)
@@ -146,12 +125,12 @@ def _is_ahead(log: TrainingLog, request: Request, training: str, tell: Callable[
 
     runs = filter(None, (log.run(find_run(stage.host)) for stage in log.find_stages(beginning)))
     progress = log.find_progress(training)
-    if progress.is_over or any(run.manifest.run == request.saved_run or run.manifest.node == FORK_NODE for run in runs):
-        return False
-    if progress.reached and own.step <= progress.reached:
-        tell("The job has begun without this machine's checkpoint, so the weights come from the run.")
-        return False
+    is_own = any(run.manifest.run == request.saved_run or run.manifest.node == FORK_NODE for run in runs)
+    return progress.state != "finished" and not is_own and (not progress.reached or own.step > progress.reached)
 
+
+def _check_processes(log: TrainingLog, own: Identity, training: str) -> None:
+    """Raise :class:`RunMismatch` if a training can't move to this checkpoint, because its steps have another size."""
     founder = next(record.identity for record in log.records if record.training == training)
     if own.step and founder.processes != own.processes:
         raise RunMismatch(
@@ -159,30 +138,9 @@ def _is_ahead(log: TrainingLog, request: Request, training: str, tell: Callable[
             f"of {own.processes}. So step {own.step:,} may stand for other samples there.",
             "Use another mailbox, and start the machine with the checkpoint first.",
         )
-    return True
 
 
-def has_other_model(log: TrainingLog, own: Identity, model: Model, record: TrainingRecord) -> bool:
-    """Return whether the training of ``record`` has another model than this machine's, by the checks of a join.
-
-    The oldest of its runs that trains the same tensors decides. If it has runs, but none with these tensors, the model
-    is another one.
-    """
-    stages = log.find_stages(log.find_beginning(record.training))
-    for stage in reversed(stages):
-        if (found := log.run(find_run(stage.host))) is None:
-            return False
-        if has_same_tensors(found.manifest, model.schema) or _trains_same_tensors(log, stage, model):
-            joining = describe_joining(model, "", is_resumed=own.is_resumed)
-            differences = log.run(compare_models(stage.host, found.manifest, joining, model.frozen_fingerprint))
-            refusals = [difference for difference in differences if difference.is_fatal]
-            if log.find_progress(record.training).is_empty:
-                return bool(refusals)
-            return Comparison(own, record.identity).is_other_model(refusals, len(joining.description.frozen))
-    return bool(stages)
-
-
-def _trains_same_tensors(log: TrainingLog, stage: StoredStage, model: Model) -> bool:
+def trains_same_tensors(log: TrainingLog, stage: StoredStage, model: Model) -> bool:
     """Return whether the run of ``stage`` exists, and merges exactly the tensors that ``model`` trains."""
     found = log.run(find_run(stage.host))
     return (

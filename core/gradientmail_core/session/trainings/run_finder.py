@@ -1,37 +1,45 @@
-"""Matches a training that begins with a stored one, or records it as a new one."""
+"""Carries out the rule for a start: joins a stored training, records a new one, or raises the refusal."""
 
 import itertools
 import os
 import sys
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.events import join_names
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.records import digest
-from gradientmail_core.protocol.training_records import Beginning, Evidence, TrainingRecord, best_key
+from gradientmail_core.protocol.training_records import STOPPED, Beginning, Identity, TrainingRecord, best_key
 from gradientmail_core.script_hosts.lead import read_lead, wait_for_lead
 from gradientmail_core.script_hosts.reports import report
-from gradientmail_core.session.runtime.environment_variables import CONTINUE_PREVIOUS, read_switch
+from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.trainings import messages
-from gradientmail_core.session.trainings.command_history import Visit, name_history, read_visits, rewind, write_visits
-from gradientmail_core.session.trainings.earlier_trainings import allow_new_model
-from gradientmail_core.session.trainings.evidence import mark_outputs
+from gradientmail_core.session.trainings.command_history import (
+    Visit,
+    find_command_start,
+    name_history,
+    read_visits,
+    rewind,
+    write_visits,
+)
+from gradientmail_core.session.trainings.differences import MODEL, find_differences, measure_detail
+from gradientmail_core.session.trainings.earlier_trainings import allow_new_model, name_mailbox
 from gradientmail_core.session.trainings.lead_training import wait_for_chosen
-from gradientmail_core.session.trainings.run_entry import Destination, Request, find_destination, has_other_model
-from gradientmail_core.session.trainings.same_training import DATA, Change, Comparison
+from gradientmail_core.session.trainings.progress import Progress
+from gradientmail_core.session.trainings.run_entry import Destination, Request, find_destination
+from gradientmail_core.session.trainings.same_training import SEEDED, Comparison
 from gradientmail_core.session.trainings.stage import Stage
-from gradientmail_core.session.trainings.training_choice import TrainingChoice, measure_detail
+from gradientmail_core.session.trainings.start import read_start
+from gradientmail_core.session.trainings.training_choice import Begin, Join, Refuse, TrainingChoice, Verdict, Wishes
 from gradientmail_core.session.trainings.training_log import TrainingLog, open_log
 from gradientmail_core.utils.arithmetic import ceil_div
-from gradientmail_core.utils.launch_environment import is_launched
+from gradientmail_core.utils.launch_environment import CONTINUE_PREVIOUS, RESUME, is_own_mailbox
 
 __all__ = ["Destination", "Request", "RunFinder"]
 
@@ -71,54 +79,68 @@ class RunFinder:
         self._open_log = partial(open_log, mailbox, secret, encrypt, lease)
         self._key = name_history(mailbox, node)
         self._tell = tell
-        self._url = ""
+        self._is_own_mailbox = is_own_mailbox(name_mailbox(mailbox))
+        self._wishes = Wishes(*(read_switch(name, os.environ) for name in (RESUME, CONTINUE_PREVIOUS, JOIN_ANYWAY)))
         self._passed: list[Visit] = []
         """The trainings that this command has behind it."""
-        self._stored: TrainingRecord | None = None
-        """The record that this node has matched or begun."""
         self._record: TrainingRecord | None = None
-        """That record with this machine's description. None if the mailbox's first run is no shared job."""
-        self._has_seen_machines = False
-        """Whether other machines are known to work on the training, so that this one may join although it differs."""
+        """The training that this node has joined or begun, with this machine's description."""
+        self._before_join: dict[str, tuple[Progress, bool]] = {}
+        """For a training that a loop has joined before it showed its data, its progress then, and whether it ran."""
         self.has_found = False
 
     def find(self, request: Request) -> Destination:
-        """Return the run for a training: that of the same stored training, or else a new one, which is recorded.
+        """Return the run for a training: that of a stored training, or else a new one, which is recorded.
 
-        This may wait for another machine to create the run, or to see whether a differing training still has machines.
+        This may wait for another machine to create the run, or to see whether a training still has machines.
 
         Raises:
-            RunMismatch: Machines are working on a training that differs.
+            RunMismatch: The rule lets this start neither join nor begin a training.
         """
         report(arguments=sys.argv[1:])  # they may explain a refusal
         allow_new_model(request.model)
         with self._open_log() as log:
-            self._url = log.host.mailbox.url
-            if log.first_run is not None and not log.first_run.manifest.splits_work:
-                return Destination(request.next_stage or request.stage)
+            if (first := log.first_run) is not None and not first.manifest.splits_work and not self._is_own_mailbox:
+                return Destination(Stage())  # the run says what differs
+            if first is not None and first.manifest.splits_work and not (log.records or log.removed):
+                # A fork, or a job from before there were records. Only its own checks show a difference.
+                log.append(TrainingRecord(digest(first.manifest.run)[:16], None, Identity(), Beginning()))
             if self._record is None:  # otherwise a loop has left the wrong run
-                self._passed = self._list_passed(log, request)
-            return self._find(log, request)
+                stored = {record.training for record in log.records}  # the mailbox may have been emptied
+                visits = [visit for visit in read_visits(self._key) if visit.record.training in stored]
+                self._passed = rewind(visits, request.identity, os.getpid())
+
+            chosen = wait_for_chosen(log, self._list_passed())
+            if chosen is not None:
+                self._check_host(log, request, chosen)
+            self.has_found = chosen is not None
+            while chosen is None:  # another node may append a record first
+                chosen = self._choose(log, request)
+            record = self._visit(chosen, request)
+            destination = find_destination(log, request, record, self._tell)
+        self._report_choices(record, is_job_stored=False)
+        return destination
 
     def complete(self, request: Request) -> bool:
         """Return whether a loop has joined the right run, now that ``request`` also describes its data and length.
 
         If not, leave that run, and call :meth:`find` again.
         """
-        assert self._stored is not None, "find comes first"
-        training = self._stored.training
+        if (record := self._record) is None:
+            return True
         self.wait_for_job()
         lead = read_lead()
-        if not lead.is_own and training not in lead.trainings:  # the user's computer has left this run, too
+        if not lead.is_own and record.training not in lead.trainings:  # the user's computer has left this run, too
             return False
-        with self._open_log() as log:
-            choice = self._make_choice(log, request)
-            found = _look_up(choice) if self.has_found else self._stored
-            if found is None and self._has_seen_machines and (rival := choice.find_rival()) is not None:
-                found = rival if choice.may_try_joining(rival) else None
-        if found is None or found.training != training:
-            return False
-        self._visit(found, choice)
+        if self.has_found:
+            with self._open_log() as log:
+                if not lead.is_own:
+                    self._check_host(log, request, record)
+                else:
+                    verdict = self._decide(log, request)
+                    if not isinstance(verdict, Join) or verdict.record.training != record.training:
+                        return False
+        self._visit(record, request)
         return True
 
     def follow(self, request: Request) -> Destination:
@@ -136,175 +158,169 @@ class RunFinder:
             wait_for_lead(lambda lead: lead.trainings.get(record.training, True))
 
     def confirm(self) -> None:
-        """After the run has accepted the node, tell the user what differs, and append a record if that is needed.
+        """After the run has accepted the node, append a record if that is needed.
 
-        It is needed if the run has none, if a restart of this command needs a better one to find the training, or if
-        readers such as ``status`` should turn back to this training.
+        It is needed if a restart of this command needs a better one to find the training, or if readers such as
+        ``status`` should turn back to this training.
         """
-        if (own := self._record) is None or (stored := self._stored) is None:
+        if (own := self._record) is None:
             return
         with self._open_log() as log:
-            records = [record for record in reversed(log.records) if record.training == own.training]
-            original = min([stored, *records], key=lambda record: record.is_guest)  # a guest has other options
-            comparison = Comparison(own.identity, original.identity)
-            if text := messages.describe_continuation(comparison, self._url):
-                self._tell(text)
-            if names := comparison.select(Change.OTHER):
-                report(warning=f"Its training differs from the run's in: {join_names(names)}.")
-
-            says_more = measure_detail(own.identity, own.identity) > measure_detail(own.identity, stored.identity)
-            if not records:
-                log.append(own)
-            elif says_more or _is_insisting() or comparison.select(Change.OTHER, Change.EDIT, Change.FILES):
+            records = [record for record in log.records if record.training == own.training]
+            measure = partial(measure_detail, own.identity)
+            stored = max(reversed(records), key=measure)
+            if measure(own) > measure(stored) or (self._wishes.continues_previous and read_lead().is_own):
                 log.append_again(_describe_again(own, stored))
             elif _must_become_current(log, own.training):
                 log.append_again(stored)
         self._report_choices(own, is_job_stored=True)
-
-    def describe_pass(self) -> str:
-        """Return the message that the training has finished before, so that this machine only gets its model."""
-        text = "This training has finished before, so this machine gets its model, and trains no step."
-        return f"{text} To train it again, {messages.advise_mailbox(self._url)}."
 
     def finish(self) -> None:
         """Note in the command's history that the training has ended, so that the command's next one is another."""
         if self._record is not None:
             write_visits(self._key, [*self._passed, Visit(self._record, os.getpid(), has_ended=True)])
 
-    def _list_passed(self, log: TrainingLog, request: Request) -> list[Visit]:
-        """Return the trainings that this command has behind it, without those that ``request`` repeats or continues."""
-        own = request.identity
-        stored = {record.training for record in log.records}  # the mailbox may have been emptied
-        visits = [visit for visit in read_visits(self._key) if visit.record.training in stored]
-        if is_launched():
-            return rewind(visits, own, os.getpid())
-        if visits and request.next_stage is None:
-            last = visits[-1].record.identity
-            has_same_data = last.circumstances.get(DATA) == own.circumstances.get(DATA)
-            is_same = has_same_data and not Comparison(own, last).compare_settings(may_extend=True)
-            if not visits[-1].has_ended or (is_same and request.succession is not None):
-                visits.pop()
-        return visits
+    def _list_passed(self) -> list[str]:
+        return [visit.record.training for visit in self._passed]
 
     def _make_choice(self, log: TrainingLog, request: Request) -> TrainingChoice:
-        """Return the object that compares ``request`` with the records in ``log``, given this command's history."""
-        passed = [visit.record.training for visit in self._passed]
-        after = passed[-1] if passed else None
-        own = mark_outputs(request.identity, [record.identity for record in log.records])
-        check_model = partial(has_other_model, log, own, request.model)
-        return TrainingChoice(log.records, log.find_progress, own, after, passed, check_model)
+        """Return the object that applies the rule to the records in ``log``, given this command's history."""
 
-    def _find(self, log: TrainingLog, request: Request) -> Destination:
-        """Match or begin a training, note it in the command's history, and return the run to join."""
-        found = self._wait_for_lead(log, request) or self._wait_for_rival(log, request)
-        self.has_found = found is not None
-        choice = self._make_choice(log, request)
-        stored = found or self._begin(log, request, choice)
-        if stored is None:  # another node has appended a record meanwhile
-            return self._find(log, request)
+        def find_progress(training: str) -> Progress:
+            return self._before_join[training][0] if training in self._before_join else log.find_progress(training)
 
-        record = self._visit(stored, choice)
-        if not log.records:  # a fork, or an older job: its own checks decide
-            destination = Destination(request.next_stage or request.stage, may_pass=is_launched())
-        else:
-            destination = find_destination(log, request, record, self._tell)
-        self._report_choices(record, is_job_stored=False)
-        return destination
+        @cache
+        def is_equal(training: str, with_doubts: bool) -> bool:
+            return not find_differences(log, request, training, with_doubts=with_doubts)
 
-    def _wait_for_lead(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
-        """On a host, return the training that the user's computer has chosen. None if this machine chooses by itself.
+        def ran_since_start(training: str) -> bool:
+            return find_progress(training).merged_at - log.clock_offset > find_command_start()
 
-        Raises:
-            RunMismatch: This host's training differs, in more than the run's own checks cover.
-        """
-        chosen = wait_for_chosen(log, {visit.record.training for visit in self._passed})
-        if chosen is None or _is_insisting():
-            return chosen
-        choice = self._make_choice(log, request)
-        if choice.find_differences(chosen) and not choice.may_try_joining(chosen):
-            raise RunMismatch(
-                f"This host's training differs from the job's in: {messages.describe_differences(choice, chosen)}.",
-                "If the script reads a file or a variable that differs here, send yours with --include PATH or --env "
-                "NAME.",
-            )
-        self._has_seen_machines = True
-        return chosen
+        return TrainingChoice(
+            log.records,
+            find_progress,
+            is_equal,
+            ran_since_start,
+            read_start(),
+            self._is_own_mailbox,
+            self._wishes,
+            self._list_passed(),
+        )
 
-    def _wait_for_rival(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
-        """Return the stored training to join, or None if a new one may begin.
+    def _decide(self, log: TrainingLog, request: Request) -> Verdict:
+        """Return what the rule says for this start.
 
-        If a differing training (a *rival*) seems to have machines, this waits for their next heartbeat or merge, for up
-        to a lease. A killed machine seems to train for that long, and a changed command must not continue its work.
-
-        Raises:
-            RunMismatch: The rival's machines are up, and its run's own checks wouldn't cover the differences.
+        A killed machine seems to train until its lease ends. If the answer depends on whether it does, this waits for
+        the next heartbeat or merge, for up to a lease.
         """
         first_pulse: dict[str, int] = {}
         for waited in log.poll():
             choice = self._make_choice(log, request)
-            if (found := _look_up(choice)) is not None:
-                return found
-            if (rival := choice.find_rival()) is None or not choice.is_active(rival):
-                break
+            if (latest := choice.find_latest()) is None:
+                return choice.decide(is_running=False)
+            if latest.training in self._before_join:
+                return choice.decide(is_running=self._before_join[latest.training][1])
 
-            differences = messages.describe_differences(choice, rival)
+            progress = choice.find_progress(latest.training)
+            first_pulse = dict(progress.pulse) | first_pulse
+            is_running = progress.is_active and waited <= log.host.timeouts.lease
+            verdict = choice.decide(is_running=is_running)
+            is_certain = not is_running or any(number > first_pulse[node] for node, number in progress.pulse)
+            # Machines that start together needn't wait, because joining takes over no trained step.
+            is_harmless = isinstance(verdict, Join) and progress.state == "empty"
+            if is_certain or is_harmless or type(verdict) is type(choice.decide(is_running=False)):
+                if not request.is_complete:
+                    self._before_join = {latest.training: (progress, is_running)}
+                return verdict
             if not waited:
-                self._tell(
-                    f"A training that differs in {differences} may still have machines. Waiting for a sign of them."
-                )
-            chain = choice.find_chain_progress(rival)
-            pulse = dict(itertools.chain.from_iterable(progress.pulse for progress in chain))
-            first_pulse = pulse | first_pulse
-            is_late = waited > log.host.timeouts.lease
-            if is_late and not pulse and all(progress.is_empty for progress in chain if progress.is_active):
-                break  # its first machine never got to the run
-            if is_late or any(number > first_pulse[node] for node, number in pulse.items()):
-                if not choice.may_try_joining(rival):
-                    raise RunMismatch(
-                        f"The machines at {self._url} share a training that differs from this one in: {differences}.",
-                        "Start the same command on every machine. For another training, stop them, or use another "
-                        f"mailbox. If the difference only concerns this machine, {messages.advise_insisting()}, here "
-                        "and on its replacements.",
-                    )
-                self._has_seen_machines = True
-                return rival
-        return None
+                self._tell("The stored training may still have machines. Waiting for a sign of them.")
+        raise AssertionError("the polling has no end")
 
-    def _begin(self, log: TrainingLog, request: Request, choice: TrainingChoice) -> TrainingRecord | None:
-        """Record a new training, and tell the user how it differs from the previous one.
+    def _choose(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
+        """Return the training to join, or record a new one. None if another node has appended a record meanwhile.
+
+        Raises:
+            RunMismatch: The rule refuses this start.
+        """
+        verdict = self._decide(log, request)
+        self.has_found = not isinstance(verdict, Begin)
+        match verdict:
+            case Join(record):
+                return record
+            case Refuse(record, "finished" | "stopped") if not request.is_complete:
+                return record  # the loop's data may still differ
+            case Refuse(record, reason):
+                raise self._refuse(log, request, record, reason)
+        return self._begin(log, request)
+
+    def _refuse(self, log: TrainingLog, request: Request, record: TrainingRecord, reason: str) -> RunMismatch:
+        """Return the error which says that the training of ``record`` keeps this start from training."""
+        choice = self._make_choice(log, request)
+        latest = choice.find_latest() or record
+        if reason == "stopped" and self._record is not None:  # the loop's visit may have merged leftover steps
+            log.run(log.find_stages(log.find_beginning(latest.training))[0].host.mailbox.put(STOPPED, b"1"))
+        differences = _describe_differences(log, request, record)
+        return messages.make_refusal(reason, log.host.mailbox.url, differences, choice.find_progress(latest.training))
+
+    def _check_host(self, log: TrainingLog, request: Request, chosen: TrainingRecord) -> None:
+        """Raise :class:`RunMismatch` if this host's training differs from the one that it was told to join.
+
+        The launcher compares the commands, and the run the models.
+        """
+        if self._wishes.joins_anyway or self._wishes.continues_previous:
+            return
+        options = {*Comparison.of_record(request.identity, chosen).compare_options(), MODEL}
+        if names := [name for name in find_differences(log, request, chosen.training) if name not in options]:
+            differences = messages.describe_differences(names, request.identity, chosen.identity)
+            raise RunMismatch(
+                f"This host's training differs from the job's in: {differences}.",
+                "If you have edited a file since the start, start again. If the script reads a file or a variable that "
+                "differs here, send yours with --include PATH or --env NAME.",
+            )
+
+    def _begin(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
+        """Record a new training, and tell the user if an unfinished one could be continued instead.
 
         Returns:
             The new record, or None if another node has appended one meanwhile.
-        """
-        record = TrainingRecord(log.host.new_nonce(), choice.after, choice.own, Beginning())
-        if log.first_run is not None:
-            manifest = log.first_run.manifest
-            if not log.records:  # confirm() stores it, if the run accepts this node. All nodes get the same id.
-                return replace(record, training=digest(manifest.run)[:16])
-            # An older version has created the run of this process's next training without a record.
-            stage = request.next_stage
-            if stage is not None and manifest.origin and not stage.tag and log.find_stages(Beginning(stage.number)):
-                record = replace(record, beginning=Beginning(stage.number))
-                return record if log.append(record) else None
 
-        rival = choice.find_rival()
-        text = messages.describe_new_training(choice, rival)
-        if rival is not None and is_launched() and not log.find_progress(rival.training).is_empty:
-            record = replace(record, instead_of=rival.training)
-        record = replace(record, beginning=log.make_beginning(request.beginning))
+        Raises:
+            RunMismatch: The start should resume a training, and has drawn other random numbers than that.
+        """
+        choice = self._make_choice(log, request)
+        start = choice.start
+
+        def is_repeat(record: TrainingRecord) -> bool:
+            """Return whether an unfinished training is equal, apart from the random numbers of its start."""
+            names = find_differences(log, request, record.training)
+            is_equal = SEEDED.issuperset(names) if record.seeds != start.seeds else not names
+            return is_equal and choice.find_progress(record.training).state in ("lost", "stopped")
+
+        repeated = choice.find_furthest(is_repeat)
+        if repeated is not None and self._wishes.resumes and repeated.start and start.seeds:
+            log.append_again(replace(repeated, start=replace(repeated.start, digest=start.digest)))
+            raise RunMismatch(
+                "The unfinished training of this command has drawn other random numbers than this start.",
+                "Run the same command again, and it gets those.",
+            )
+
+        previous = repeated or next((record for record in reversed(log.records) if record.after == choice.after), None)
+        notice = ""
+        if previous and (progress := choice.find_progress(previous.training)).state in ("lost", "stopped"):
+            differences = "" if repeated else _describe_differences(log, request, previous)
+            notice = messages.describe_unfinished(progress, differences)
+        beginning = log.make_beginning(request.beginning)
+        record = TrainingRecord(log.host.new_nonce(), choice.after, request.identity, beginning, start)
         if not log.append(record):
             return None
-        if record.beginning.stage:
-            self._tell(text)
+        if notice:
+            self._tell(notice)
         return record
 
-    def _visit(self, stored: TrainingRecord, choice: TrainingChoice) -> TrainingRecord:
+    def _visit(self, stored: TrainingRecord, request: Request) -> TrainingRecord:
         """Note in this command's history that it takes part in ``stored``. Return that with its own description."""
-        comparison = Comparison(choice.own, stored.identity)
-        # Without evidence, only the main settings show other options.
-        others = comparison.other_options if comparison.has_evidence else comparison.compare_settings(may_extend=True)
-        self._stored = stored
-        self._record = replace(stored, identity=choice.own, is_guest=stored.is_guest or bool(others))
+        start = stored.start or replace(read_start(), seeds="")
+        self._record = replace(stored, identity=request.identity, start=start)
         write_visits(self._key, [*self._passed, Visit(self._record, os.getpid())])
         return self._record
 
@@ -343,33 +359,19 @@ class RunFinder:
         return body is not None
 
 
-def _look_up(choice: TrainingChoice) -> TrainingRecord | None:
-    """Return the stored training that this node should join, or None.
-
-    Normally that is the same training. ``--continue-previous`` and ``GRADIENTMAIL_JOIN_ANYWAY`` also accept one that
-    differs, and a script that isn't launched accepts any unfinished one in its place.
-    """
-    if read_switch(CONTINUE_PREVIOUS, os.environ):
-        return choice.find_previous()
-    if read_switch(JOIN_ANYWAY, os.environ):
-        return choice.find_same() or choice.find_rival()
-    return choice.find_same() or (None if is_launched() else choice.find_unfinished())
-
-
-def _is_insisting() -> bool:
-    """Return whether the user has asked to join a training even if it differs, as with ``--continue-previous``."""
-    return read_switch(CONTINUE_PREVIOUS, os.environ) or read_switch(JOIN_ANYWAY, os.environ)
+def _describe_differences(log: TrainingLog, request: Request, record: TrainingRecord) -> str:
+    """Return a phrase that says how the training of ``record`` differs from the one that begins."""
+    names = find_differences(log, request, record.training)
+    return messages.describe_differences(names, request.identity, record.identity)
 
 
 def _describe_again(own: TrainingRecord, stored: TrainingRecord) -> TrainingRecord:
     """Return the record by which a restart of this machine's command finds the training of ``stored``."""
     new = own.identity
     old = stored.identity
-    if new.is_resumed and new.evidence is not None:  # a checkpoint doesn't show the base model
-        evidence = replace(new.evidence, weights=(old.evidence or Evidence()).weights)
-        new = replace(new, step=old.step, is_resumed=old.is_resumed, weights=old.weights, evidence=evidence)
-    if _is_insisting():
-        return replace(own, identity=new, instead_of=None, is_guest=False)
+    if new.is_resumed and new.evidence and old.evidence:  # a checkpoint doesn't show the base model
+        evidence = replace(new.evidence, weights=old.evidence.weights)
+        new = replace(new, step=old.step, is_resumed=old.is_resumed, details=old.details, evidence=evidence)
     return replace(own, identity=new)
 
 
@@ -382,6 +384,6 @@ def _must_become_current(log: TrainingLog, training: str) -> bool:
     current = log.records[-1].training
     if current == training:
         return False
-    if not log.find_progress(training).is_over:
+    if log.find_progress(training).state != "finished":
         return True
     return not log.find_progress(current).is_active and all(record.after != training for record in log.records)

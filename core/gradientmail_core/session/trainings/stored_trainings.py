@@ -32,6 +32,7 @@ class StoredTrainings:
 
     Attributes:
         records: The valid records that were read so far, oldest first. A training may have several.
+        removed: The last record of each training that the user has deleted. These have none among ``records``.
         next_number: The number under which the next record is stored.
     """
 
@@ -40,6 +41,7 @@ class StoredTrainings:
         self._outer = outer
         self._secret = secret
         self.records: list[TrainingRecord] = []
+        self.removed: list[TrainingRecord] = []
         self.next_number = 0
 
     async def read(self) -> None:
@@ -49,6 +51,9 @@ class StoredTrainings:
         while (body := await bounded_get(mailbox, training_key(self.next_number), MAX_RECORD_BYTES)) is not None:
             if isinstance(record := parse_training(body), TrainingRecord):
                 self.records.append(record)
+                if record.is_removed:
+                    self.removed.append(record)
+                    self.records[:] = [other for other in self.records if other.training != record.training]
             else:
                 failures += 1
                 if failures % READ_ATTEMPTS:
@@ -68,7 +73,7 @@ class StoredTrainings:
         if beginning.tag:
             return folder.endswith(beginning.tag)
         # Without a tag, a training has the untagged stages from its own up to that of the next untagged training.
-        others = [record.beginning for record in self.records]
+        others = [record.beginning for record in (*self.records, *self.removed)]
         if number < beginning.stage or any(folder.endswith(other.tag) for other in others if other.tag):
             return False
         return not any(beginning.stage < other.stage <= number for other in others if not other.tag)

@@ -1,6 +1,7 @@
 """Reads and appends the records of a mailbox's trainings, and looks at their runs."""
 
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -10,23 +11,21 @@ from typing import Final
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.events import log_event
-from gradientmail_core.inspect.kept_lookup import find_newest_model
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
+from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.create_once import Created, create_once
-from gradientmail_core.protocol.decision_log import read_decisions
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.protocol.parallel_transfers import run_together
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import Beginning, TrainingRecord, training_key
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
-from gradientmail_core.session.runtime.joining import find_earlier_nodes
 from gradientmail_core.session.runtime.wiring import make_host
+from gradientmail_core.session.trainings.progress import Progress, read_progress
 from gradientmail_core.session.trainings.stage import StoredStage
 from gradientmail_core.session.trainings.stored_trainings import StoredTrainings
-from gradientmail_core.session.trainings.training_choice import Progress
 from gradientmail_core.utils.clock import SystemClock
 from gradientmail_core.utils.polling import LISTING
 
@@ -43,6 +42,7 @@ class TrainingLog:
         run: Runs a coroutine on the log's background loop, and returns its result.
         host: Gives access to the mailbox.
         records: The records of all trainings, oldest first.
+        removed: The last record of each training that the user has deleted.
         find_beginning: Returns where the run of a training begins.
         first_run: The run at the mailbox itself, or None if there is none yet.
     """
@@ -53,6 +53,7 @@ class TrainingLog:
         outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(), find_access(store.url))
         self._stored = StoredTrainings(host, outer, secret)
         self.records = self._stored.records
+        self.removed = self._stored.removed
         self.find_beginning = self._stored.find_beginning
         self.first_run: FoundRun | None = None
         self._progress: dict[str, Progress] = {}
@@ -100,15 +101,23 @@ class TrainingLog:
         return [stage for stage in self.stages if self._stored.is_part(beginning, stage.number, stage.folder)]
 
     def find_progress(self, training: str) -> Progress:
-        """Return how far the training with this id is, by its newest run. Without a run, it is active and empty."""
+        """Return how far the training with this id is, by its newest run."""
         if training not in self._progress:
-            beginning = self.find_beginning(training)
-            stages = self.find_stages(beginning)
-            progress = self.run(_read_progress(stages[0].host)) if stages else Progress(is_active=True, is_empty=True)
-            if stages and (beginning.is_resumed or len(stages) > 1):
-                progress = replace(progress, is_empty=False)
-            self._progress[training] = progress
+            stages = self.find_stages(self.find_beginning(training))
+            self._progress[training] = self.run(read_progress([stage.host for stage in stages]))
         return self._progress[training]
+
+    @cached_property
+    def clock_offset(self) -> float:
+        """The seconds to add to this machine's time to get the store's. It errs on the high side."""
+        mailbox = self.host.mailbox
+        key = make_probe_key()
+        before = time.time()
+        self.run(mailbox.put(key, b"time"))
+        stored_at = max((entry.modified or 0.0 for entry in self.run(list_all(mailbox, key))), default=0.0) or before
+        self.run(mailbox.delete(key))
+        rounding = 1.0 if stored_at.is_integer() else 0.0  # S3 has whole seconds
+        return stored_at + rounding - before
 
     def make_beginning(self, own: Beginning) -> Beginning:
         """Return the beginning ``own`` with a stage number and a tag that no other run has.
@@ -116,26 +125,9 @@ class TrainingLog:
         If the mailbox has no run yet, ``own`` is returned unchanged: readers find the runs in folders only if the
         mailbox itself has one.
         """
-        taken = [*(stage.number for stage in self.stages), *(record.beginning.stage for record in self.records)]
+        taken = [stage.number for stage in self.stages]
+        taken += [record.beginning.stage for record in (*self.records, *self.removed)]
         return replace(own, stage=max(taken) + 1, tag=self.host.new_nonce()[:8]) if self.first_run else own
-
-
-async def _read_progress(host: Host) -> Progress:
-    """Read from a run's mailbox how far its job is, and whether nodes still work on it."""
-    found, nodes = await run_together(find_run(host), find_earlier_nodes(host))
-    if found is None or (model := await find_newest_model(host, found)) is None:
-        # The first heartbeat follows the manifest.
-        return Progress(nodes.is_training or not nodes.names, is_empty=True, pulse=nodes.pulse)
-    assignment, decisions = await run_together(
-        model.read_assignment(), read_decisions(host.mailbox, found.manifest.run)
-    )
-    is_stopped = decisions.stop is not None
-    is_over = is_stopped or model.step >= assignment.job.steps
-    reached = assignment.job.steps - len(assignment.free)
-    is_empty = not (model.step or is_over)
-    holders = {holder.node for holder in assignment.holders}
-    pulse = frozenset((node, number + model.step) for node, number in nodes.pulse if node in holders)
-    return Progress(nodes.is_training and not is_over, is_over, is_stopped, reached, is_empty, pulse)
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from gradientmail_core.hosts.options.project_options import add_project_options,
 from gradientmail_core.hosts.options.settings import MachineSettings, Settings, parse_hosts, split_list
 from gradientmail_core.hosts.options.variables import parse_env_options
 from gradientmail_core.job.checks import check_splitting
-from gradientmail_core.launcher.next_machine import check_filled_in, describe_next_machine
+from gradientmail_core.launcher.next_machine import describe_next_machine
 from gradientmail_core.launcher.process import WITHOUT_ENVIRONMENT, become, find_program
 from gradientmail_core.launcher.sharing import choose_sharing
 from gradientmail_core.launcher.startup.gradientmail_hooks import OLDER_SEEDS
@@ -25,7 +25,6 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOU
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.session.runtime.algorithm_dispatch import GOSSIP_NOTICE
 from gradientmail_core.session.runtime.environment_variables import (
-    CONTINUE_PREVIOUS,
     algorithm_from_env,
     read_switch,
     resolve_lease_timeout,
@@ -33,8 +32,10 @@ from gradientmail_core.session.runtime.environment_variables import (
     resolve_role,
 )
 from gradientmail_core.session.runtime.signals.sigterm import read_grace
+from gradientmail_core.session.trainings.start import encode_start, find_command_seeds
 from gradientmail_core.tools.cli.shared_options import ONLY_CHOICES, Positive
-from gradientmail_core.utils.launch_environment import DEFAULT_MAILBOX
+from gradientmail_core.utils.hidden_secrets import check_filled_in
+from gradientmail_core.utils.launch_environment import DEFAULT_MAILBOX, START
 from gradientmail_core.utils.limits import check_limit
 from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 
@@ -61,6 +62,7 @@ def share_command(
     each_gpu: bool = False,
     leave_if_spare: bool = False,
     when_done: Annotated[str | None, Parameter(metavar="COMMAND")] = None,
+    resume: bool = False,
     continue_previous: bool = False,
     algorithm: Annotated[str | None, Parameter(metavar="NAME")] = None,
     min_nodes: Positive | None = None,
@@ -108,7 +110,8 @@ def share_command(
         leave_if_spare: Let a machine leave if the job doesn't need it. With --on, this computer stays.
         when_done: Run this shell command, such as one that ends the rent, when the machine is no longer needed and
             the result is safe. With --on, it runs on the hosts only.
-        continue_previous: Continue the stored training, although the model, the data or the settings differ.
+        resume: Continue the equal stored training with the most steps, or get its model. Begin one if there is none.
+        continue_previous: Continue the latest training, although the code, the data or the settings differ.
         algorithm: For research: standard, streaming, decoupled, eager, sparse or local-sgd. With gossip, global-m1,
             global-m1-local-m2, local-m1-local-m2 or noloco, each machine makes all steps. By default that of the run.
         min_nodes: Wait for this many machines before the first step. Others can join at any time.
@@ -187,6 +190,7 @@ def share_command(
         "encrypt": 1 if encrypt else None,
         "own_order": own_order,
         "follow_run": follow_run,
+        "resume": 1 if resume else None,
         "continue_previous": 1 if continue_previous else None,
     }
     environment = os.environ | {
@@ -205,6 +209,7 @@ def share_command(
     stored = check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=split_work)
 
     # Adapt to the stored run. launch_settings holds the same dictionary, so it sees these changes.
+    environment[START] = encode_start(words, mailbox, find_command_seeds(mailbox, words, environment), environment)
     if stored.has_older_seeds:
         environment[OLDER_SEEDS] = "1"
     if sharing.follows_gossip(stored):
@@ -223,9 +228,9 @@ def share_command(
     other_variables = {
         name: value for name, value in environment.items() if name.removeprefix(ENV_PREFIX).lower() not in repeated
     }
-    if continue_previous:
-        flags.append("--continue-previous")
-        del other_variables[CONTINUE_PREVIOUS]
+    for switch in filter(settings.get, ("resume", "continue_previous")):
+        flags.append(f"--{switch.replace('_', '-')}")
+        del other_variables[ENV_PREFIX + switch.upper()]
     other_variables |= find_profile_variables(mailbox, other_variables)
     _print_notice(describe_next_machine(["gradientmail", "run", mailbox, *flags, "--", *words], other_variables))
 

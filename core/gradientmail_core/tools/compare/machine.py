@@ -34,6 +34,7 @@ from gradientmail_core.utils.user_text import ENV_PREFIX
 
 VARIABLES: Final = {
     ENV_PREFIX + "SPLIT_WORK": "1",
+    ENV_PREFIX + "RESUME": "1",  # for the machines that start again, or after the end
     ENV_PREFIX + "PREFER": "speed",  # in a short job, the second machine would rest
     **dict.fromkeys(["TORCHDYNAMO_DISABLE", "MLX_DISABLE_COMPILE"], "1"),  # compiled steps can't be observed
     **dict.fromkeys(["PYTHONUNBUFFERED", "CLEARML_OFFLINE_MODE"], "1"),

@@ -10,9 +10,10 @@ from typing import Final
 
 from gradientmail_core.events import logger
 from gradientmail_core.session.runtime.signals.sigterm import TERMINATION
+from gradientmail_core.utils.launch_environment import RESUME, name_switch
 
 EXIT_CODE: Final = 75
-"""``EX_TEMPFAIL``: the same command may be run again."""
+"""``EX_TEMPFAIL``: the job may be continued."""
 _unfinished: set[tuple[int, str]] = set()
 """The process id and the mailbox URL of each job that has begun and not ended."""
 
@@ -56,9 +57,10 @@ def _set_exit_code_if_unfinished() -> None:
     has_failed = hasattr(sys, "last_value") or TERMINATION.is_requested
     if not has_failed and any(process == os.getpid() for process, _ in _unfinished):
         logger.warning(
-            "GradientMail: The loop was left before the job's end, so the exit code is %d. After a time limit, run the "
-            "same command again. For early stopping, loop over loader.epochs(), name its variables in "
+            "GradientMail: The loop was left before the job's end, so the exit code is %d. After a time limit, start "
+            "again with %s. For early stopping, loop over loader.epochs(), name its variables in "
             'split(best="best_loss", keep="waited"), and call loader.stop() before the break.',
             EXIT_CODE,
+            name_switch(RESUME),
         )
         vars(sys)["gradientmail_exit"] = _LastExit()
