@@ -1,6 +1,7 @@
 """Fixtures for all tests: virtual time and object store servers. Tests may be coroutines."""
 
 import asyncio
+import atexit
 import functools
 import gc
 import hashlib
@@ -19,10 +20,11 @@ from hypothesis import settings
 
 from gradientmail_core.adapters import instances
 from gradientmail_core.script_hosts.lead import LEAD_FILE
+from gradientmail_core.session import leaving
 from gradientmail_core.session.outputs.idle_start import IDLE_START
-from gradientmail_core.session.trainings import earlier_trainings
+from gradientmail_core.session.trainings import command_history, earlier_trainings, evidence
 from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
-from gradientmail_core.utils.launch_environment import ASSIGNED_MAILBOXES, LAUNCHED
+from gradientmail_core.utils.launch_environment import ASSIGNED_MAILBOXES, LAUNCHED, START
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
 from tests.core.hosts.lab import SSHD, Lab, open_lab
@@ -225,6 +227,10 @@ def _process_state() -> Iterator[None]:
     """Forget the trainings of a test, and restore the level of the logger that the demo silences."""
     yield
     earlier_trainings.TRAININGS.clear()
+    command_history._VISITS.clear()
+    evidence._commands.clear()
+    os.environ.pop(START, None)
+    atexit.unregister(leaving._advise_resuming)
     if "transformers" in sys.modules and (logger := logging.getLogger("transformers")).level != logging.WARNING:
         logger.setLevel(logging.WARNING)  # this visits all loggers
 

@@ -10,6 +10,8 @@
 set -eu
 : "${GRADIENTMAIL_MAILBOX:?Set it to your bucket, with a name for this run, such as s3://my-bucket/run-1}"
 
+export GRADIENTMAIL_RESUME=1 # a container that starts after the job's end gets its model
+
 settings=()
 share_file() { # mounts the file $2, and lets the variable $1 name it
     local path

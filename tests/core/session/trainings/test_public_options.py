@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.session.trainings.machine_options import is_number
-from tests.core.session.trainings.test_same_training import OVER, find_in_state, make
+from tests.core.session.trainings.test_same_training import EQUAL, judge, make
 
 SCRIPTS = {
     section.partition("\n")[0]: [word.partition("=")[::2] for word in section.partition("\n")[2].split()]
@@ -51,8 +51,8 @@ def test_only_options_of_the_machine_get_a_finished_model(tmp_path, monkeypatch)
         flag = name if name.startswith("-") else ""
         for first, second in list_changes(default):
             stored = make(f"{flag} {first}")
-            assert find_in_state(stored, stored, OVER) == "a"
-            if find_in_state(make(f"{flag} {second}"), stored, OVER):
+            assert judge(stored, stored) == EQUAL
+            if judge(make(f"{flag} {second}"), stored) == EQUAL:
                 ignored.add(name.lstrip("-").replace("-", "_"))
     assert len(SCRIPTS) == 30
     assert sorted(ignored) == sorted(" ".join(OF_THE_MACHINE.values()).split())

@@ -1,4 +1,4 @@
-"""Which stored training a machine means."""
+"""Whether two trainings are equal."""
 
 import json
 import math
@@ -17,6 +17,7 @@ from gradientmail_core.protocol.training_records import (
     Data,
     Evidence,
     Identity,
+    Start,
     TrainingRecord,
     Weights,
     parse_training,
@@ -25,11 +26,9 @@ from gradientmail_core.session.trainings.command_history import Visit, rewind
 from gradientmail_core.session.trainings.command_line import describe_command
 from gradientmail_core.session.trainings.machine_options import select_values
 from gradientmail_core.session.trainings.messages import describe_differences
-from gradientmail_core.session.trainings.training_choice import Progress, TrainingChoice
+from gradientmail_core.session.trainings.same_training import Comparison
 
-OVER, ACTIVE, LEFT = Progress(is_over=True), Progress(is_active=True), Progress()
-
-
+EQUAL, DOUBTFUL, OTHER = "equal", "doubtful", "other"
 DRAWN, REDRAWN = np.random.default_rng(0).normal(size=(2, 64))
 ROWS = {
     "a": [f"On Monday: {row} is even" for row in range(20)],
@@ -67,21 +66,12 @@ def make(
     return Identity(settings, details, {"data": data, "batch size": batch}, command + script, evidence=evidence, **rest)
 
 
-FIRST = TrainingRecord("a", None, make(), Beginning())
+FIRST = TrainingRecord("a", None, make(), Beginning(), Start(1.5, "python train.py", "0" * 16, "1" * 16))
 
 
-def find(own, progress, records=(FIRST,), after=None, is_launched=True):
-    choice = TrainingChoice(records, progress.get, own if is_launched else replace(own, evidence=None), after, {after})
-    found = choice.find_same() or (None if is_launched else choice.find_unfinished())
-    return found and found.training
-
-
-def find_in_state(own, stored, state):
-    return find(own, {"a": state}, [replace(FIRST, identity=stored)])
-
-
-def find_in_each_state(own, stored=FIRST.identity):
-    return [find_in_state(own, stored, state) for state in (ACTIVE, LEFT, OVER)]
+def judge(own, stored=FIRST):
+    comparison = Comparison.of_record(own, stored) if isinstance(stored, TrainingRecord) else Comparison(own, stored)
+    return OTHER if comparison.list_differences() else DOUBTFUL if comparison.list_doubts() else EQUAL
 
 
 @pytest.mark.parametrize(
@@ -94,47 +84,51 @@ def find_in_each_state(own, stored=FIRST.identity):
         make("--output_dir elsewhere", weights=REDRAWN),
         make(weights=DRAWN * -1.001, origin="loaded"),
         make("--resume_from_checkpoint out/7", step=7, is_resumed=True, weights=DRAWN * 1.05),
-        make("--batch-size=4 --grad_accum 2 --num_workers 8 --bf16 trainer.devices=2 --cache_dir /no/data"),
+        make("--num_workers 8 --bf16 trainer.devices=2 --cache_dir /no/data"),
     ],
 )
 def test_machine_and_day_make_no_other_training(own):
-    assert find_in_each_state(own) == ["a"] * 3
+    assert judge(own) == EQUAL
 
 
-def test_values_with_a_path_the_host_or_the_date_continue_only_each_other():
+def test_option_with_a_path_the_host_or_the_date_counts():
     for value in ("/no/such/folder", f"on-{socket.gethostname()}", f"run-{date.today()}"):
-        assert find_in_each_state(make(f"--label {value}"), make(f"--label {value}-2")) == ["a", "a", None]
-        assert find_in_each_state(make(f"--label {value}"), make("--label first")) == [None] * 3
+        assert judge(make(f"--label {value}"), make(f"--label {value}-2")) == OTHER
 
 
 @pytest.mark.parametrize(
     "own",
     [
         *(make(rate="0.2"), make(length="3 epochs"), make(rows="99"), make(batch="16"), make(loss="hinge")),
-        *(make(data="b"), make(data="c"), make(data="tomorrow", script="another prompt")),
+        *(make(data="b"), make(data="c"), make(rows="101")),
         *map(make, ["--max_timestep 500", "--sentiment_weight=2", "--use_ema", "loss.name=l1", "--rank 8", "0.5"]),
         make("word"),
+        make(script="mended"),
+        make("--data_dir /no/data"),
         make(weights=REDRAWN, origin="loaded"),
-        make(weights=REDRAWN, origin="trained", script="another base"),
-        make(weights=DRAWN * 1.05, script="a tuned base"),
+        make(weights=REDRAWN, origin="trained"),
+        make(weights=DRAWN * 1.05),
     ],
 )
 def test_other_model_data_or_settings_are_another_training(own):
-    assert find_in_each_state(own) == [None] * 3
+    assert judge(own) == OTHER
 
 
-@pytest.mark.parametrize(
-    "own",
-    [make(script="mended", weights=REDRAWN), make("--data_dir /no/data"), make(seed=1), make(weights=DRAWN * 1.05)],
-)
-def test_mended_bug_or_chance_continues_but_gets_no_finished_model(own):
-    assert find_in_each_state(own) == ["a", "a", None]
+def test_what_the_script_may_have_drawn_is_only_a_doubt():
+    assert judge(make(seed=1)) == judge(make(loss="run-8f3a91"), make(loss="run-77b210")) == DOUBTFUL
+    assert judge(make(weights=REDRAWN, origin="seeded"), make(origin="seeded")) == DOUBTFUL
+
+
+@pytest.mark.parametrize("values", [(None, 0), (False, 0), ("none", "no"), ("1.1", "1.10"), ("", None)])
+def test_values_that_only_look_alike_differ(values):
+    assert judge(*(make(loss=value) for value in values)) == OTHER
+    assert judge(*(make(f"--depth={value}") for value in values)) == OTHER
 
 
 @pytest.mark.parametrize("name", ["checkpoint", "data", "layers", "initial weights"])
 def test_hyperparameter_counts_whatever_its_name(name):
     own = replace(make(data="reordered"), details={name: "#large"})
-    assert find_in_each_state(own, replace(make(), details={name: "#small"})) == [None] * 3
+    assert judge(own, replace(make(), details={name: "#small"})) == OTHER
 
 
 RESUMED = {"step": 7, "is_resumed": True}
@@ -143,34 +137,15 @@ RESUMED = {"step": 7, "is_resumed": True}
 @pytest.mark.parametrize("change", [{"rate": "0.01"}, {"loss": "that of the second half"}])
 def test_what_a_checkpoint_restores_is_no_setting(change):
     resumed = make("--resume out/7", **change, **RESUMED)
-    assert find_in_each_state(resumed) == find_in_each_state(make(), resumed) == ["a", "a", None]
+    assert (judge(resumed), judge(make(), resumed)) == (EQUAL, DOUBTFUL)
     assert rewind([Visit(FIRST, 1)], resumed, 2) == []
-
-
-def test_layers_that_a_checkpoint_has_unfrozen_begin_no_training():
-    stored = replace(FIRST, identity=make(**RESUMED))
-    assert TrainingChoice([stored], lambda _: LEFT, make(), has_other_model=lambda _: True).find_same() == stored
 
 
 @pytest.mark.parametrize(
     "change", [{"command": "--lr 0.2"}, {"script": "edited", "rate": "0.2"}, {"data": "b"}, {"length": "3 epochs"}]
 )
 def test_checkpoint_hides_no_change_by_the_user(change):
-    assert find_in_each_state(make(**change, **RESUMED)) == [None] * 3
-
-
-def test_checkpoint_in_a_sweep_finds_the_training_with_its_settings():
-    records = [FIRST, TrainingRecord("b", None, make(rate="0.2"), Beginning(1))]
-    assert [find(make(rate=one, **RESUMED), {"a": LEFT, "b": LEFT}, records) for one in ("0.1", "0.2")] == ["a", "b"]
-
-
-@pytest.mark.parametrize("state", [ACTIVE, LEFT, OVER])
-@pytest.mark.parametrize("slot", range(3))
-def test_replacements_may_keep_the_flag_for_an_option_of_their_machine(state, slot):
-    begun = TrainingRecord("b", None, make("--slot 0", rate="0.2"), Beginning(1), instead_of="a")
-    joined = replace(begun, identity=make("--slot 1", rate="0.2"), instead_of=None)
-    choice = TrainingChoice([FIRST, begun, joined], {"a": LEFT, "b": state}.get, make(f"--slot {slot}", rate="0.2"))
-    assert choice.find_previous().training == "b"
+    assert judge(make(**change, **RESUMED)) == OTHER
 
 
 def test_files_count_by_their_content_and_configurations_by_their_options(tmp_path, monkeypatch):
@@ -183,40 +158,31 @@ def test_files_count_by_their_content_and_configurations_by_their_options(tmp_pa
     monkeypatch.chdir(tmp_path)
     first = describe("first")
     others = describe("moved"), describe("tuned", beta=0.2), describe("mended", tokens="2 1")
-    assert [find_in_each_state(one, first) for one in others] == [["a"] * 3, [None] * 3, [None] * 3]
+    assert [judge(one, first) for one in others] == [EQUAL, OTHER, OTHER]
 
 
-def test_job_without_steps_and_machines_gives_way():
-    states = Progress(is_empty=True), Progress(is_empty=True, is_active=True)
-    assert [find(make(processes=2, batch="16"), {"a": one}) for one in states] == [None, "a"]
+def test_older_record_is_compared_by_its_whole_command():
+    def read(identity, *absent):
+        stored = json.loads(canonical_json(replace(FIRST, identity=identity)))
+        del stored["start"], stored["is_removed"]
+        stored["identity"]["details"] |= {"loss": "ipo", "betas": "(0.9, 0.999)"}
+        stored["identity"]["evidence"]["command"]["options"] = {"--depth": "0"}
+        for name in absent:
+            del stored["identity"][name]
+        return parse_training(json.dumps(stored))
+
+    older = read(make("--depth none"))
+    assert [judge(own, older) for own in (make("--depth none"), make("--depth 0"))] == [EQUAL, OTHER]
+    assert judge(make("--depth none", data="b"), older) == OTHER
+    oldest = read(make(), "evidence")
+    assert [judge(own, oldest) for own in (make("--depth 1"), make(rate="0.2"))] == [EQUAL, OTHER]
 
 
-def test_record_of_an_earlier_format_is_continued():
-    stored = json.loads(canonical_json(FIRST))
-    del stored["instead_of"], stored["is_guest"], stored["identity"]["evidence"]
-    stored["identity"]["details"] |= {"loss": "ipo", "betas": "(0.9, 0.999)"}
-    older = parse_training(json.dumps(stored)).identity
-    assert find_in_each_state(make(), older) == ["a"] * 3
-    assert find_in_each_state(make("--output_dir elsewhere"), older) == ["a", "a", None]
-    assert find_in_each_state(make(script="mended", data="b"), older) == [None] * 3
+def test_other_framework_shows_only_the_length():
+    def use(trainer, length):
+        return replace(make(trainer), settings={"trainer": trainer, "length": length})
 
-
-def test_only_own_line_continues_with_another_length_and_never_after_an_early_stop():
-    states = [{"a": one} for one in (LEFT, OVER, replace(OVER, is_stopped=True))]
-    assert [find(make(length="3 epochs"), one, is_launched=False) for one in states] == ["a", "a", None]
-    assert [find(make(length="3 epochs"), one) for one in states] == [None] * 3
-
-
-def test_place_tells_equal_trainings_apart_whoever_has_recorded_them():
-    own = make("--gpus 2", processes=2, batch="16")
-    known = {"a": OVER, "b": ACTIVE}, [FIRST, TrainingRecord("b", "a", own, Beginning(1))]
-    assert (find(own, *known), find(own, *known, after="a")) == ("a", "b")
-    assert find(make(), {"a": OVER}, after="a") is None
-
-
-def test_script_may_leave_out_a_finished_training():
-    records = [FIRST, TrainingRecord("b", "a", make(data="b"), Beginning(1))]
-    assert [find(make(data=data), {"a": OVER, "b": LEFT}, records) for data in ("b", "tomorrow")] == ["b", "a"]
+    assert [judge(use("mlx-lm", f"{n} steps"), use("Trainer", "9 steps")) for n in (9, 10)] == [DOUBTFUL, OTHER]
 
 
 def test_command_goes_back_only_to_retry():
@@ -240,17 +206,11 @@ def test_record_is_read_back_or_rejected():
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        ({"command": "--lr 2e-1", "rate": "[0.2]"}, "--lr"),
-        ({"rate": "0.2"}, "learning_rate"),
-        ({"command": "--passes 3", "length": "3 epochs", "rate": "0.2"}, "--passes and learning_rate"),
-        ({"command": "--a 3 --b 3 --kind dpo", "loss": "dpo"}, "--a, --b and --kind"),
-        ({"data": "b", "rows": "200", "script": "second"}, "data"),
+        ({"command": "--lr 2e-1", "rate": "[0.2]"}, "--lr and learning_rate (0.2 here, 0.1 there)"),
+        ({"command": "--a 3 --kind dpo", "loss": "dpo"}, "--a, --kind and loss"),
+        ({"data": "b", "rows": "200"}, "data's samples (200 here, 100 there)"),
     ],
 )
-def test_each_change_is_named_once(change, expected):
-    own, other = (
-        replace(one, details={**one.details, "learning rates": one.settings["learning_rate"]})
-        for one in (make(**change), make())
-    )
-    stored = replace(FIRST, identity=other)
-    assert describe_differences(TrainingChoice([stored], lambda _: LEFT, own), stored) == expected
+def test_differences_are_named_with_readable_values(change, expected):
+    own = make(**change)
+    assert describe_differences(Comparison(own, make()).list_differences(), own, make()) == expected
