@@ -45,6 +45,8 @@ from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.script_hosts.hosts import Hosts
 from gradientmail_core.session import Session, announce_preemption, load_latest
 from gradientmail_core.session.outputs.once import is_first
+from gradientmail_core.utils.loaded_files import LOADED_FILES
+from gradientmail_core.utils.process_start import find_process_start
 
 if TYPE_CHECKING:
     from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
@@ -116,5 +118,6 @@ def __getattr__(name: str) -> object:
     return getattr(objectstore, name)
 
 
+LOADED_FILES.start(find_process_start())
 moved_modules.install()
 deprecated.install()

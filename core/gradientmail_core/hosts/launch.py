@@ -29,6 +29,7 @@ from typing import Any, Final, TypeAlias
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.events import count_of, join_names
 from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done, list_mailboxes
+from gradientmail_core.hosts.files.listing import UnknownVersion
 from gradientmail_core.hosts.files.project import change_paths, read_project
 from gradientmail_core.hosts.host import RETURN_SECONDS, Host
 from gradientmail_core.hosts.hub.loads import request_notes
@@ -130,7 +131,11 @@ class Launch:
         self._supplies: list[Supplies] = []
         request_notes(settings.variables)  # before the script starts, also if hosts come only later
         if settings.hosts:
-            self._find_supplies(make_request(settings))  # before the script writes anything
+            try:
+                self._find_supplies(make_request(settings))  # before the script writes anything
+            except UnknownVersion:  # run() reports it, and this computer trains alone
+                if settings.min_nodes > 1:
+                    raise
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job would pass on ignoring it
         self._local = start_here(settings)
 
@@ -148,7 +153,8 @@ class Launch:
                 if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
                     signal.signal(number, self._note_signal)
             signal.signal(signal.SIGTSTP, self._local.suspend)
-            self._add_hosts(make_request(self._settings))
+            with _reporting_bad_request(self._settings.hosts):
+                self._add_hosts(make_request(self._settings))
             self._wait_for_training()
             return self._finish()
         except _Signalled:

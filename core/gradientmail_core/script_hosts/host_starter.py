@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from gradientmail_core.errors import ConfigurationError
@@ -34,6 +34,7 @@ from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.script_hosts.script_start import ScriptStart, describe_start
 from gradientmail_core.utils.launch_environment import HOSTS, LAUNCHED, REPORT, SCRIPT_FOLDER
 from gradientmail_core.utils.launcher_time import LAUNCHER_SECONDS
+from gradientmail_core.utils.loaded_files import LOADED_FILES
 from gradientmail_core.utils.user_text import ENV_PREFIX
 
 LAUNCHER: Final = "gradientmail_core.hosts.script_launch"
@@ -117,7 +118,8 @@ class HostStarter:
         earlier_loads = importlib.import_module(EARLIER_LOADS)
         variables[earlier_loads.LOADS] = notes
         report(is_stopped=False)  # an earlier training may have been interrupted
-        request = {"script": asdict(self._script), "hosts": self._describe_hosts(), "min_nodes": min_nodes}
+        script = replace(self._script, loaded_files=_encode_loaded_files())
+        request = {"script": asdict(script), "hosts": self._describe_hosts(), "min_nodes": min_nodes}
         started_at = time.monotonic()
         _start_launcher(self._script.folder, variables, request, meanwhile=lambda: earlier_loads.begin_notes(notes))
         os.environ[LAUNCHER_SECONDS] = f"{time.monotonic() - started_at:.2f}"
@@ -149,6 +151,12 @@ def free_hosts() -> None:
     if folder is not None and LAUNCHED not in os.environ:
         report(is_stopped=True)
         folder.wait_for_launcher()
+
+
+def _encode_loaded_files() -> dict[str, str | None]:
+    """Return all files that the script has loaded. Those that equal the disk's may be edited before the listing."""
+    versions = LOADED_FILES.versions.copy()
+    return {path: None if content is None else content.decode("latin-1") for path, content in versions.items()}
 
 
 def _locate_secret(secret: str | os.PathLike[str]) -> str:

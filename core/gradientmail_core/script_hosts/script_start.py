@@ -9,7 +9,7 @@ import hashlib
 import os
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +33,8 @@ class ScriptStart:
         inherited_variables: The names of the variables that it got, without those that the script has set.
         random_states: The encoded :class:`RandomStates` of the moment in which the script imported this library.
         random_file: Where these states are kept until the job is finished, so that a restart gets the same data.
+        loaded_files: The code and configurations as the script has loaded them, by real path. The bytes are decoded as
+            Latin-1, for JSON. None means that the loaded version is unknown.
     """
 
     words: list[str]
@@ -40,6 +42,7 @@ class ScriptStart:
     inherited_variables: list[str]
     random_states: str
     random_file: str
+    loaded_files: dict[str, str | None] = field(default_factory=dict)
 
 
 def describe_start() -> ScriptStart:

@@ -96,6 +96,7 @@ from gradientmail_core.tensors.model import Model
 from gradientmail_core.utils.clock import SystemClock
 from gradientmail_core.utils.launch_environment import is_launched
 from gradientmail_core.utils.limits import MAX_WHOLE, check_limit
+from gradientmail_core.utils.loaded_files import LOADED_FILES
 from gradientmail_core.utils.units import parse_seconds
 from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 
@@ -461,6 +462,8 @@ class Session:
             TERMINATION.begin_session(self._exit.estimate_notice)
             if self._ranks is not None:
                 joined.patterns.take_rank(self._ranks)
+            if not self._host.splits_work:  # a shared job does this at its first step
+                LOADED_FILES.stop()
             if self._host.splits_work:
                 self._state.job = SessionJob(
                     self._parts, joined, self._run_for_job, self._wait_for_job, started_at, self.pause

@@ -5,14 +5,16 @@ import os
 import re
 import stat
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from fnmatch import translate
 from pathlib import Path
 from typing import Final
 
+from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.hosts.files.key_search import is_dataset, may_be_key_file, shows_key
 from gradientmail_core.utils.launch_environment import OWN_FOLDER
+from gradientmail_core.utils.loaded_files import SOURCE_BYTES, SOURCES
 
 UNNEEDED: Final = frozenset(
     f"{OWN_FOLDER} .git .hg .svn __pycache__ .ipynb_checkpoints .mypy_cache .pytest_cache .ruff_cache node_modules "
@@ -24,11 +26,8 @@ CREDENTIALS: Final = (
     *(".npmrc", ".pgpass", ".s3cfg", ".boto", ".gnupg", "rclone.conf", "secrets.yaml", "secrets.yml", "secrets.toml"),
 )
 """Files and folders of these names hold keys by convention. Other files are judged by their content."""
-SOURCES: Final = (".py", ".sh", ".yaml", ".yml", ".toml", ".json", ".cfg", ".ini", ".gin")
-"""Files with these suffixes are read at the start, so that a late host doesn't get the user's edits since then."""
-SOURCE_BYTES: Final = 1 << 18
 SOURCE_COUNT: Final = 2000
-"""More or larger source files than these limits are data, and reading them would delay the start."""
+"""So many source files are read at the start, so that a late host gets no later edit. Further ones are data."""
 SEARCHED_ALIKE: Final = 100
 """Of the files with one suffix in one folder, this many are searched for keys. Further ones are a dataset's samples."""
 SEARCHED_BYTES: Final = 50_000_000
@@ -37,6 +36,10 @@ OPENING_BYTES: Final = 10_000
 
 Each file counts as at least the second number. Files whose name suggests a key are searched in any case.
 """
+
+
+class UnknownVersion(ConfigurationError):
+    """The script has loaded a file, and nobody knows whether that was before or after the user's edit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +109,7 @@ def list_tree(
     exclude: Sequence[str] = (),
     private: Sequence[str] = (),
     *,
+    loaded: Mapping[str, str | None] | None = None,
     show: Callable[[int], None] = lambda count: None,
 ) -> Listing:
     """List a local file or folder recursively, to send it to hosts. Links are followed: they often lead to data.
@@ -117,7 +121,11 @@ def list_tree(
         name: Its name on a host.
         exclude: Patterns to skip. A leading slash makes a pattern a path below ``top``; others match any name.
         private: Paths of further files with credentials, which are skipped too.
+        loaded: The versions that take the place of the disk's, as in ``ScriptStart.loaded_files``.
         show: Gets the number of files so far, very often.
+
+    Raises:
+        UnknownVersion: If ``loaded`` has None for a listed file.
     """
     files: dict[str, File] = {}
     folders = set()
@@ -142,6 +150,8 @@ def list_tree(
                 left_out.append(path)
             elif stat.S_ISREG(status.st_mode):
                 file = describe_file(path, status, may_read=source_count < SOURCE_COUNT)
+                if loaded and (file.content is not None or path.endswith(".py")):
+                    file = _take_loaded(file, loaded)
                 if file.content is not None:
                     source_count += 1
                 text = search.read_if_it_has_key(file) if search and relative else None
@@ -163,6 +173,23 @@ def list_tree(
         except OSError:  # a broken link
             continue
     return Listing(files, frozenset(folders), tuple(left_out), tuple(with_keys))
+
+
+def _take_loaded(file: File, loaded: Mapping[str, str | None]) -> File:
+    """Return a listed file in the version that the script has loaded, if it has loaded it."""
+    real_path = os.path.realpath(file.path)
+    if real_path not in loaded:
+        return file
+    if (text := loaded[real_path]) is None:
+        raise UnknownVersion(
+            f"{os.path.relpath(file.path)} was edited while the script started, so hosts might train other code.",
+            "To train with them, start again.",
+        )
+    content = text.encode("latin-1")
+    if content == file.content:
+        return file
+    # With the edit's size and time in seconds, a host would still use this version's bytecode once it has the edit.
+    return replace(file, size=len(content), modified=file.modified - 1_000_000_000, content=content)
 
 
 class _KeySearch:

@@ -234,7 +234,8 @@ def _list_quietly(top: Path, settings: Settings) -> Listing:
         elif os.path.abspath(pattern).startswith(f"{top}/"):
             patterns.append(os.path.abspath(pattern).removeprefix(str(top)))
     private = [settings.variables.get(name, "") for name in KEY_FILES]
-    return list_tree(top, f"{FILES}{top}", patterns, private, show=_make_progress(top))
+    loaded = settings.script.loaded_files if settings.script else None
+    return list_tree(top, f"{FILES}{top}", patterns, private, loaded=loaded, show=_make_progress(top))
 
 
 def _describe_keys(left_out: Sequence[str], with_keys: Sequence[str]) -> Iterator[str]:

@@ -27,6 +27,7 @@ RANDOM_STATES = "_GRADIENTMAIL_RANDOM_STATES"
 """Set on a host that a script has started with ``on=``."""
 OLDER_SEEDS = "_GRADIENTMAIL_OLDER_SEEDS"
 """Set if the mailbox holds a job that a version up to 0.8.0 has begun."""
+LOADED_FILES = "gradientmail_core.utils.loaded_files"
 CHAT_TEMPLATES = "transformers.utils.chat_template_utils"
 
 _LOOP_CHOICES = """
@@ -323,6 +324,8 @@ def install() -> None:
         return
     if not sys.flags.dev_mode:
         sys.excepthook = functools.partial(_shorten_interrupt, sys.excepthook)
+    if sys.hexversion >= 0x030B0000:  # an older Python can't train
+        _watch_loaded_files()
     hooks = Hooks()
     if RANDOM_STATES in os.environ:  # the script runs as on the user's computer, which has none of these changes
         hooks.changes = {name: change for name, change in hooks.changes.items() if name == CHAT_TEMPLATES}
@@ -337,6 +340,16 @@ def install() -> None:
         hooks.share_with_hosts()
     if WITHHELD in os.environ:
         importlib.import_module("gradientmail_variables").install(os.environ[WITHHELD].split())
+
+
+def _watch_loaded_files() -> None:
+    """Start to remember the code that this process loads, without importing the library, which takes time."""
+    if LOADED_FILES not in sys.modules:
+        path = os.path.normpath(os.path.join(__file__, "../../../utils/loaded_files.py"))
+        loader = SourceFileLoader(LOADED_FILES, path)
+        sys.modules[LOADED_FILES] = importlib.util.module_from_spec(ModuleSpec(LOADED_FILES, loader, origin=path))
+        loader.exec_module(sys.modules[LOADED_FILES])
+    sys.modules[LOADED_FILES].LOADED_FILES.start()
 
 
 def _splits_work() -> bool:

@@ -26,6 +26,7 @@ from gradientmail_core.session.driver.step_rates import StepRates
 from gradientmail_core.session.outputs.files_set_aside import put_back_after_kill
 from gradientmail_core.session.outputs.idle_start import IDLE_START, SavingTime, read_saving_time
 from gradientmail_core.utils.launch_environment import is_launched
+from gradientmail_core.utils.loaded_files import LOADED_FILES
 
 T = TypeVar("T")
 
@@ -384,6 +385,7 @@ class Driver:
         if self._callbacks is not None:
             self._callbacks.begin_step(self.position)
         IDLE_START.end()  # a step may turn up after the job seemed over
+        LOADED_FILES.stop()
         before = self.position
         had_trained = self.has_trained
         step = Step(*self._ask(SessionJob.begin_step))

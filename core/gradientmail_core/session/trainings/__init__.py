@@ -13,3 +13,5 @@ Read ``same_training.py`` first: it has a section for each sentence, and gives e
 ``training_choice.py`` picks a record by these weights, ``run_finder.py`` records the choice, ``run_entry.py`` finds the
 chosen training's run, and ``route.py`` leads a session there.
 """
+
+from gradientmail_core.utils.loaded_files import read_as_loaded as read_as_loaded
