@@ -23,6 +23,7 @@ from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.session.trainings import earlier_trainings
 from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from gradientmail_core.utils.launch_environment import ASSIGNED_MAILBOXES, LAUNCHED
+from gradientmail_core.utils.loaded_files import LOADED_FILES
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
 from tests.core.hosts.lab import SSHD, Lab, open_lab
@@ -124,6 +125,7 @@ def _forget_accelerators() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _end_idle_start() -> Iterator[None]:
     """A start that trains nothing watches files until its process ends."""
+    LOADED_FILES.stop()  # otherwise it would keep the files that the test itself has overwritten
     yield
     IDLE_START.end()
 

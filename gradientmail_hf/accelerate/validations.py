@@ -42,7 +42,7 @@ class Validations:
         self._score_names = tuple(name for name in names.best if name in variables.describe(kept))
 
         self._job = job
-        self._files = EarlierFiles(job.driver.position)
+        self._files = EarlierFiles()
         existing_names = replace(names, kept=kept, best=self._score_names)
         self._state = LoopState(job.driver, existing_names, variables, None, self._files)
         self._stage_state = job.driver.state

@@ -10,9 +10,9 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from gradientmail_core.session.outputs.files_set_aside import put_back_after_kill
-from gradientmail_core.session.outputs.idle_start import IDLE_START, SavingTime
-from tests.core.launcher.commands import finish, fork
+from gradientmail_core.session.outputs.earlier_files import EarlierFiles
+from gradientmail_core.session.outputs.idle_start import IDLE_START
+from tests.core.launcher.commands import finish, fork, launch
 
 END = 1_000_000
 MODEL = Path("out/model")
@@ -34,6 +34,23 @@ for _ in loader.epochs():
         average += 1
 torch.save(model.state_dict(), "model.pt")
 torch.save(average, "average.pt")
+"""
+LOGGING = """
+import os
+log = open("out/log", "w")
+print("head", file=log)
+from gradientmail_core import Session
+from gradientmail_core.session.outputs.idle_start import IDLE_START
+from gradientmail_core.tools.sim.node import ToyModel
+
+if os.environ["ENDING"] == "refusal":
+    IDLE_START.begin()
+    raise RuntimeError
+with Session(ToyModel(), split_work=True) as session:
+    for step in session.split(range(3)):
+        session.step()
+        print(step, file=log)
+assert not os.environ["ENDING"]
 """
 TRAINER = """
 import torch, transformers
@@ -121,13 +138,14 @@ def use_safetensors(value):
     save_file({"weight": torch.tensor(value)}, MODEL)
 
 
-WRITERS = [write, replace, delete_first, clear_folder_first, copy_folder, swap_folders]
+WRITERS = [write, replace, delete_first, clear_folder_first, copy_folder]
 WRITERS += [write_list_and_write, write_and_clear_folder, use_torch, use_safetensors]
 
 
 @pytest.fixture(autouse=True)
 def _in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
     monkeypatch.delattr(sys, "last_value", raising=False)
     Path("out").mkdir()
 
@@ -139,22 +157,25 @@ def read_files(folder="."):
 def restart(save, *values, saved_at=END):
     """Return the bytes that the script reads back."""
     os.utime(MODEL, (saved_at, saved_at))
-    IDLE_START.begin(SavingTime(END, END + 60))
+    IDLE_START.begin()
     save(*values)
     written = MODEL.read_bytes() if MODEL.exists() else None
     IDLE_START.end()
     return written
 
 
+@pytest.mark.parametrize("saved_at", [END, time.time() + END], ids=["past", "future"])
 @pytest.mark.parametrize("save", WRITERS)
-def test_result_stays_and_the_new_version_is_named_once(save, caplog):
+def test_new_file_gets_the_name_and_the_earlier_one_is_kept_once(save, saved_at, caplog):
     save(1)
     earlier = MODEL.read_bytes()
-    restart(save, 2)
+    restart(save, 2, saved_at=saved_at)
     new = restart(save, 2)
+    files = read_files()
 
-    assert new != earlier and read_files() == {"out/model": earlier, "out/.model.restart": new}
-    assert "out/model stays as it was. This start's is .model.restart." in caplog.text
+    assert files.pop("out/model") == new != earlier and [*files.values()] == [earlier]
+    [message] = caplog.messages
+    assert Path(*files).is_relative_to(message.rpartition(" ")[2].removesuffix("."))
 
 
 @pytest.mark.parametrize("save", WRITERS)
@@ -165,43 +186,40 @@ def test_equal_content_leaves_nothing(save, caplog):
     assert sorted(Path().rglob("*")) == [MODEL.parent, MODEL] and not caplog.text
 
 
-@pytest.mark.parametrize("saved_at", [END - 1, END + 61])
-@pytest.mark.parametrize("save", WRITERS)
-def test_file_of_another_time_is_renewed_and_kept(save, saved_at, caplog):
-    save(1)
-    earlier = MODEL.read_bytes()
-    new = restart(save, 2, saved_at=saved_at)
-    files = read_files()
-
-    assert files.pop("out/model") == new and [*files.values()] == [earlier]
-    assert any(f"is now {part}." in caplog.text for part in Path(*files).parts)
-
-
-def test_earlier_file_is_not_copied():
+def test_no_kept_version_is_overwritten_or_copied():
     write(1)
     inode = MODEL.stat().st_ino
     restart(write, 2)
+    restart(write, 3)
 
-    assert MODEL.stat().st_ino == inode
+    assert read_files() == {"out/model": b"3", "out/.model.earlier": b"1", "out/.model.earlier-2": b"2"}
+    assert os.stat("out/.model.earlier").st_ino == inode
 
 
-def test_half_written_file_is_completed_and_a_log_grows(caplog):
+def test_log_grows_and_a_rename_to_itself_changes_nothing(caplog):
     def append():
         with MODEL.open("a") as file:
-            file.write("3")
+            file.write("2")
 
     write(1)
-    restart(write, 12)
     restart(append)
+    restart(os.replace, MODEL, MODEL.absolute())
 
-    assert read_files() == {"out/model": b"123"} and not caplog.text
+    assert read_files() == {"out/model": b"12"} and not caplog.text
 
 
-def test_deleted_result_comes_back(caplog):
+def test_deleted_folder_is_kept(caplog):
     write(1)
 
     assert restart(shutil.rmtree, "out") is None
-    assert read_files() == {"out/model": b"1"} and "out/model stays" in caplog.text
+    assert read_files() == {".out.earlier/model": b"1"} and "kept as .out.earlier." in caplog.text
+
+
+def test_folder_that_is_swapped_out_is_kept_under_its_last_name():
+    write(1)
+    restart(swap_folders, 2)
+
+    assert read_files() == {"out/model": b"2", ".old.earlier/model": b"1"}
 
 
 def test_copy_of_the_folder_has_an_unchanged_file_once():
@@ -211,12 +229,13 @@ def test_copy_of_the_folder_has_an_unchanged_file_once():
     assert read_files("copy") == {"copy/model": b"1"}
 
 
-def test_crash_leaves_the_earlier_file_in_place(monkeypatch):
+@pytest.mark.parametrize("save", WRITERS)
+def test_exception_gives_the_earlier_file_its_name_back(save, monkeypatch):
     write(1)
     monkeypatch.setattr(sys, "last_value", OSError(), raising=False)
-    restart(write, "half", saved_at=END - 1)
+    restart(save, 2)
 
-    assert read_files() == {"out/model": b"1", "out/.model.restart": b"half"}
+    assert read_files() == {"out/model": b"1"}
 
 
 @pytest.mark.parametrize("save", ["write", "clear_folder_first"])
@@ -224,9 +243,18 @@ def test_kill_loses_nothing(tmp_path, save):
     write(1)
     program = f"from {__name__} import *; restart(lambda: ({save}('half'), os.kill(os.getpid(), 9)))"
     finish(fork(tmp_path, program), code=-9)
-    put_back_after_kill()
+    restart(write, 2)
 
-    assert MODEL.read_text() == "1" and sorted(read_files().values()) == [b"1", b"half"]
+    assert MODEL.read_text() == "2" and sorted(read_files().values()) == [b"1", b"2", b"half"]
+
+
+def test_replay_leaves_the_file_in_place_if_the_job_turns_out_to_be_over(caplog):
+    write(1)
+    files = EarlierFiles()
+    files.protect()
+    restart(lambda: (write(2), files.release()))
+
+    assert read_files() == {"out/model": b"1"} and not caplog.text
 
 
 @pytest.mark.long
@@ -237,8 +265,8 @@ def test_finished_loop_keeps_its_average_and_saves_a_deleted_model(tmp_path, bes
     Path("model.pt").unlink()
     [output] = finish(fork(tmp_path, LOOP, "--lr", 1, *best))
 
-    assert torch.load("average.pt") == average > torch.load(".average.pt.restart")
-    assert "average.pt stays" in output and "model.pt" not in output and Path("model.pt").exists()
+    assert torch.load(".average.pt.earlier") == average > torch.load("average.pt")
+    assert ".average.pt.earlier" in output and "model.pt" not in output and Path("model.pt").exists()
 
 
 @pytest.mark.long
@@ -253,28 +281,47 @@ def test_finished_training_gets_its_name_back_from_another_one(tmp_path):
     assert first != second and again == [first, second]
 
 
+def start_with_log(ending):
+    """Run ``LOGGING`` in a new Python, which reports exceptions as usual. Return the files, without the run's."""
+    Path("train.py").write_text(LOGGING)
+    process = launch(".", "--", sys.executable, "train.py", ENDING=ending)
+    finish(process, code=1 if ending else 0)
+    return read_files("out")
+
+
+@pytest.mark.long
+def test_log_that_is_opened_before_the_training_is_kept():
+    write("of another program", Path("out/log"))
+    log = b"head\n0\n1\n2\n"
+
+    assert start_with_log("") == {"out/log": log}
+    assert start_with_log("refusal") == start_with_log("exception") == {"out/log": log}
+    files = start_with_log("")
+    assert files["out/.log.earlier"] == log != files["out/log"]
+
+
 def test_mlx_keeps_a_result():
     mx = pytest.importorskip("mlx.core")
     path = Path("out/adapters.safetensors")
     mx.save_safetensors(str(path), {"weight": mx.ones(1)})
     earlier = path.read_bytes()
     os.utime(path, (END, END))
-    IDLE_START.begin(SavingTime(END, END))
+    IDLE_START.begin()
     mx.save_safetensors(str(path), {"weight": mx.zeros(1)})
     IDLE_START.end()
 
-    assert path.read_bytes() == earlier and len(read_files()) == 2
+    assert Path("out/.adapters.safetensors.earlier").read_bytes() == earlier != path.read_bytes()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["Trainer", "Lightning"])
-def test_finished_trainer_changes_no_file(tmp_path, script):
+def test_finished_trainer_loses_no_file(tmp_path, script):
     finish(fork(tmp_path, script))
     files = read_files("out")
     [output] = finish(fork(tmp_path, script))
     hidden = [path.name for path in Path("out").rglob(".*")]
 
-    assert files.items() <= read_files("out").items()
+    assert files.keys() <= read_files("out").keys() and {*files.values()} <= {*read_files("out").values()}
     assert hidden and all(name in output and "safetensors" not in name for name in hidden)
 
 

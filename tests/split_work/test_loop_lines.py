@@ -4,6 +4,7 @@ import copy
 import itertools
 import json
 import math
+import os
 import signal
 import subprocess
 import sys
@@ -225,33 +226,38 @@ def test_file_has_its_name_after_a_kill_in_the_repeated_epoch(tmp_path, monkeypa
     program = """
 import os, pathlib
 from gradientmail_core.session.outputs.earlier_files import EarlierFiles
-EarlierFiles(13).protect()
+EarlierFiles().protect()
 pathlib.Path("a/best.pt").write_text("half")
 os.kill(os.getpid(), 9)
 """
     finish(fork(tmp_path, program), code=-9)
     late = Machine(tmp_path).run(by_epochs)
 
-    assert (files | {".best.pt.displaced": b"half"}).items() <= late.read_files().items()
-    assert {one.name for one in tmp_path.glob(".gradientmail*")} == set()
+    assert (files | {".best.pt.earlier": b"half"}).items() <= late.read_files().items()
+    assert not [*late.disk.glob(".*set-aside*")]
 
 
-def test_file_stays_aside_while_its_process_runs(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+@pytest.mark.parametrize("order", [1, -1])
+def test_two_replays_in_one_folder_leave_the_earlier_file(tmp_path, order):
     path = tmp_path / "best.pt"
     path.write_text("earlier")
-    files = EarlierFiles(1)
-    files.protect()
-    path.write_text("repeated")
-    EarlierFiles(2)
-    meanwhile = path.read_text()
-    files.release()
+    os.utime(path, (1, 1))
+    replays = [EarlierFiles(), EarlierFiles()]
+    with ThreadPoolExecutor(1) as other_thread:
+        calls = [lambda call: call(), lambda call: other_thread.submit(call).result()]
+        for run, files in zip(calls, replays, strict=True):
+            run(files.protect)
+            run(lambda: path.write_text("repeated"))
+        meanwhile = path.read_text()
+        for run, files in [*zip(calls, replays, strict=True)][::order]:
+            run(files.release)
 
     assert (meanwhile, path.read_text(), [*tmp_path.iterdir()]) == ("repeated", "earlier", [path])
 
 
 @pytest.mark.parametrize("loop", ["by_epochs", "by_steps"])
-def test_machine_that_finds_the_job_over_gets_a_batch_and_both_models(tmp_path, loop):
+def test_machine_that_finds_the_job_over_gets_a_batch_and_both_models(tmp_path, loop, monkeypatch):
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
     program = "import os, pathlib; from tests.split_work.test_loop_lines import *; "
     program += f"late = Machine(pathlib.Path(), str(os.getpid())).run({loop}); "
     program += "print(len(late.rates), round(late.best), round(late.weight), 'at the end')"
@@ -289,7 +295,7 @@ def test_machines_decide_alike_with_a_random_validation(tmp_path):
     assert (a.best, a.weight) == (b.best, b.weight)
 
 
-def test_loop_without_the_lines_overwrites_nothing(tmp_path):
+def test_loop_without_the_lines_overwrites_nothing_in_the_epochs_that_are_over(tmp_path):
     def loop(machine):
         loader = machine.session.split("abcd", epochs=4)
         for epoch in range(4):
@@ -304,10 +310,10 @@ def test_loop_without_the_lines_overwrites_nothing(tmp_path):
 
     files = Machine(tmp_path, leaves_at=9).run(loop).read_files()
     late = Machine(tmp_path).run(loop)
-    files["best.pt.before-step-9"] = files.pop("best.pt")
+    del files["best.pt"]
 
     assert files.items() <= late.read_files().items()
-    assert len(late.read_files()) == 4 * 4 + 2
+    assert len(late.read_files()) == 4 * 4 + 1
     assert late.best == pytest.approx(-16, rel=0.01)
 
 
@@ -498,20 +504,6 @@ def test_machine_with_its_own_checkpoint_passes_the_best_model_on(tmp_path, ever
     late = Machine(tmp_path, "b", start_step=0).run(loop)
 
     assert late.best == resumed.best == -2 * EPOCH
-
-
-@pytest.mark.parametrize("every", [None, EPOCH])
-def test_loop_that_names_no_score_loses_no_best_model(tmp_path, every):
-    def loop(machine):
-        loader = machine.session.split("abcd", epochs=4, every=every)
-        for _ in loader.epochs():
-            for _ in loader:
-                machine.step(loader)
-            machine.save("best.pt")
-
-    files = Machine(tmp_path, leaves_at=9).run(loop).read_files()
-
-    assert Machine(tmp_path).run(loop).read_files()["best.pt.before-step-9"] == files["best.pt"]
 
 
 def test_loop_over_the_unshared_data_is_stopped_in_its_first_step(tmp_path):

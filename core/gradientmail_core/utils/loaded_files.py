@@ -23,7 +23,7 @@ MEMORY_BYTES: Final = 1 << 24
 OPENING_BYTES: Final = 1 << 13
 """Files that are read, and those that are overwritten, are each remembered up to the first number of bytes.
 
-A file counts as at least the second number. So a dataset of many files delays the start by about a tenth of a second.
+A file counts as at least the second number. So a dataset of many files delays the start by about 0.2 seconds.
 """
 STREAMS: Final = ("/dev/std", "/dev/fd/", "/proc/")
 """These paths may lead to the file into which the shell redirects."""
@@ -95,8 +95,8 @@ class LoadedFiles:
                         self.versions[path] = None
         for word in sys.argv[1:]:
             with suppress(OSError, ValueError):
-                if path := self._note_read(word.rpartition("=")[2]):
-                    self._read_paths.remove(path)  # if the script reads it only later, that version counts
+                if named := self._note_read(word.rpartition("=")[2]):
+                    self._read_paths.remove(named)  # if the script reads it only later, that version counts
 
     def _note_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Handle one of Python's audit events."""

@@ -7,7 +7,7 @@ from tests.core.hosts.test_script_hosts import _script, command, on  # noqa: F40
 pytestmark = pytest.mark.slow
 
 
-def test_result_stays_and_the_terminal_says_so(lab, user):
+def test_result_is_kept_and_the_terminal_says_so(lab, user):
     lab.add("gpu")
     # Without a seed, each start after the end has other data, and is another training.
     seeds = "import random, numpy; random.seed(0); numpy.random.seed(0)\n"
@@ -16,7 +16,7 @@ def test_result_stays_and_the_terminal_says_so(lab, user):
     user.start(*words).finish()
     result = user.read_result()
 
-    output = user.start(*words).finish()
+    output = user.start(*words, GRADIENTMAIL_RESUME="1").finish()
 
-    assert user.read_result() == result and "out/result.json stays as it was" in output
-    assert not user.read_result(file=".result.json.restart")[0]["trained"]
+    assert user.read_result(file=".result.json.earlier") == result and "out/.result.json.earlier" in output
+    assert not user.read_result()[0]["trained"]

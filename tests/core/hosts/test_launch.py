@@ -112,7 +112,7 @@ def test_advice_after_a_finished_job_trains_it_again(lab, user):
     words = ["--on", "gpu", *PYTHON, "--min-nodes=2", *TRAIN]
     user.run(*words).finish()
     advice = re.search(r"To train it again, .*`gradientmail run (.*) \.\.\.`", user.run(*words).finish())
-    assert user.read_result()["samples"] and not user.read_result(file=".result.json.restart")["samples"]
+    assert user.read_result(file=".result.json.earlier")["samples"] and not user.read_result()["samples"]
 
     output = user.run(*shlex.split(advice[1]), *words).finish()
 

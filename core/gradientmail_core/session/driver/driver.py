@@ -23,8 +23,7 @@ from gradientmail_core.session.driver.kept_state import KeptState
 from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.driver.shared_evaluations import SharedEvaluations
 from gradientmail_core.session.driver.step_rates import StepRates
-from gradientmail_core.session.outputs.files_set_aside import put_back_after_kill
-from gradientmail_core.session.outputs.idle_start import IDLE_START, SavingTime, read_saving_time
+from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.utils.launch_environment import is_launched
 from gradientmail_core.utils.loaded_files import LOADED_FILES
 
@@ -221,9 +220,6 @@ class Driver:
             leader.expect_reading(self.data.depth, plan.block_steps)
 
         self._ask(open_share)
-        put_back_after_kill()
-        self._guards_files = False
-        """Whether this stage has found the job over before the loop trained a step."""
         if self._is_job_over():
             self._guard_files_if_idle()
         else:
@@ -239,9 +235,8 @@ class Driver:
 
     def _guard_files_if_idle(self) -> None:
         """At the job's end, keep a command that has trained no step from destroying earlier files."""
-        if is_launched() and not self.has_trained and not self._guards_files:
-            self._guards_files = True
-            IDLE_START.begin(SavingTime(*self._on_leader(lambda leader: leader.ask(read_saving_time))))
+        if is_launched() and not self.has_trained:
+            IDLE_START.begin()
 
     def follow_all_steps(self, *, is_founder: bool) -> None:
         """From the loop's first own step on, give it a ``Follow`` turn for each step that another node trains.

@@ -95,7 +95,7 @@ class OtherSteps:
         self._show = show
         self._begin_batch = begin_batch
         self._joined_at = joined_at
-        self._files = EarlierFiles(joined_at)
+        self._files = EarlierFiles()
         self._pass = Pass.between(0, job.job.steps, job)
         self._last_batch: list[object] = []
         """The machine's last batch in this pass, if it has had one and may need it."""

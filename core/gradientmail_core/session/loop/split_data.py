@@ -12,9 +12,9 @@ Special cases (Your own loop):
 * The closing line's count of evaluations may lack those that a machine made before a second one joined.
 * A step for leftover batches after an epoch changes nothing while several machines validate the same model.
 * A late machine repeats the best epoch with one step. Files that the disk has from that epoch or a later one stay as
-  they are. After a kill, ``split`` puts them back, if you start in the same working directory.
-* Without ``loader.epochs()``, a late machine runs through the epochs that are over, with one step in each. If a loop
-  without ``best=`` replaces a file from before its join, that stays under a name such as ``best.pt.before-step-400``.
+  they are. A kill meanwhile leaves a name such as ``.best.pt.set-aside``, until the next start repeats the epoch.
+* Without ``loader.epochs()``, a late machine runs through the epochs that are over, with one step in each.
+* A late machine whose loop lacks ``best=`` begins with a fresh best score, and may save over a better model.
 * The run merges the parameters that are trainable when the session is created, BatchNorm's statistics, and other
   tensors that an optimizer trains, except with DeepSpeed. The processes of ``torchrun`` are one machine, and all run
   the same lines. With a sharded model and no ``loader.epochs()``, call ``session.close()`` on all before you save.
@@ -143,7 +143,7 @@ class SplitData(Generic[T]):
         """None until the loop begins."""
         self._position_at_begin = self._driver.position
         self._merged_at_join = self._driver.stop_step or len(self._driver.find_done_steps())
-        self._files = EarlierFiles(self._merged_at_join)
+        self._files = EarlierFiles()
         weakref.finalize(self, self._files.release)
         self._has_inspected_source = False
         self._mistakes = LoopMistakes(find_module(adapter) if isinstance(data, range) else None)
@@ -252,7 +252,6 @@ class SplitData(Generic[T]):
         self._epoch_count = (self.steps + self._epoch_steps - 1) // self._epoch_steps  # the last one may be short
         loop = self._begin_loop()
         next_step = loop.state.restore(self._start_step, has_epochs=self._epoch_count > 1)
-        self._back_up_files()
         try:
             # Repeat each epoch that found a best model before this machine joined, so that the script saves it here.
             while not self._names.every and not self._is_closed:
@@ -579,15 +578,7 @@ class SplitData(Generic[T]):
         if was_over_at_join:
             self._files.protect()
         else:
-            self._back_up_files()
-
-    def _back_up_files(self) -> None:
-        """Start backing up the files that the script overwrites, if this machine joined late without kept variables.
-
-        Such a loop begins with a fresh best score, and would save over the best model.
-        """
-        if not self._names.kept and self._merged_at_join > self._start_step:
-            self._files.back_up()
+            self._files.release()
 
     def _read_epoch(self, loop: LoopSteps) -> Iterator[object]:
         """Yield the batches of this machine's steps until the epoch or the job ends.

@@ -1,94 +1,106 @@
-"""Keeps a loop that has joined late from overwriting the files of earlier epochs."""
+"""Keeps a loop that replays other machines' steps from overwriting the files that those steps have saved."""
 
+import glob
+import itertools
+import os
+import shutil
 import time
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from gradientmail_core.events import logger
-from gradientmail_core.session.outputs.file_watch import FileWatcher, watching
-from gradientmail_core.session.outputs.files_set_aside import FilesSetAside, find_free_path, put_back_after_kill
-from gradientmail_core.session.outputs.idle_start import IDLE_START
+from gradientmail_core.session.outputs.file_watch import WRITE, unwatch, watch
+
+EARLIER: Final = "earlier"
+SET_ASIDE: Final = "set-aside"
+"""The suffixes of a version that is kept for good, and of one that is going to get its name back."""
 
 
-class EarlierFiles(FileWatcher):
-    """Watches the training thread's file writes, and renames an existing file before the script overwrites it.
+class EarlierFiles:
+    """Sets files aside before the training thread overwrites them, from :meth:`protect` until :meth:`release`.
 
-    A machine that joins late repeats epochs, or begins with a fresh best score, so its script may save over a better
-    model. :meth:`protect` and :meth:`back_up` start the watching, and :meth:`release` ends it. Creating the object
-    restores the files that a killed process has left renamed.
-
-    Args:
-        step: The job's step when this machine joined. It becomes part of the backups' names.
+    A machine that joins late repeats epochs with other weights, so its script may save over a better model.
     """
 
-    def __init__(self, step: int) -> None:
-        self._step = step
+    def __init__(self) -> None:
         self._joined_at = time.time()
+        self._since = 0.0
         self._own_paths: set[Path] = set()
         """The files that the script may overwrite freely."""
-        self._set_aside = FilesSetAside()
-        self._protected_since: float | None = None
-        self._watch = ExitStack()
-        put_back_after_kill()
+        self._overwritten: set[Path] = set()
 
     def protect(self, since: float = 0.0) -> None:
-        """Start setting files aside before the script overwrites them. :meth:`release` puts the old files back.
-
-        Args:
-            since: Protect only the files that were changed at or after this time, in seconds since 1970.
-        """
-        self.back_up()
-        self._protected_since = since
-
-    def back_up(self) -> None:
-        """Start keeping a backup of each file from before the join that this thread overwrites, until :meth:`release`.
-
-        The backup has a name such as ``best.pt.before-step-400``, and stays for good.
-        """
+        """Start to protect the files that were changed at or after ``since``, in seconds since 1970."""
         self.release()
-        self._watch.enter_context(watching(self))
+        self._since = since
+        watch(self._note, is_first=True)
 
     def release(self) -> None:
-        """Stop watching writes, and put back the files that :meth:`protect` has set aside."""
-        self._watch.close()
-        self._protected_since = None
-        self._set_aside.put_back()
+        """Stop watching, and give the protected files their names back."""
+        if unwatch(self._note):
+            while self._overwritten:
+                with suppress(FileNotFoundError):  # another process of the machine was faster
+                    self._put_back(self._overwritten.pop())
 
-    def note_write(self, path: Path) -> None:
-        """Rename the file at ``path`` if it needs protection, because the script is about to overwrite it.
-
-        Files that were handled before are ignored. A permanent backup is reported with a warning.
-        """
-        if path in self._own_paths or path in self._set_aside:
+    def _note(self, action: str, path: Path) -> None:
+        if action != WRITE or path in self._own_paths or path in self._overwritten:
             return
-        with suppress(OSError):  # the script's own write reports it
-            if not self._needs_protection(path):
-                self._own_paths.add(path)
-            elif self._protected_since is not None:
-                self._set_aside.add(path, path)
-            elif not IDLE_START.is_watching:  # which keeps both versions, if they differ
-                self._own_paths.add(path)
-                backup = path.rename(find_free_path(f"{path}.before-step-{self._step}"))
-                logger.warning(
-                    "GradientMail: The loop saves %s again, but doesn't know the scores from before step %d. The "
-                    "earlier file is now %s. If the loop keeps its best model, loop over loader.epochs(), and name the "
-                    'best score: split(best="...").',
-                    path,
-                    self._step,
-                    backup.name,
-                )
+        if not os.path.isfile(path):
+            self._own_paths.add(path)
+            return
+        self._overwritten.add(path)
+        if self._is_protected(path):
+            set_aside(path, SET_ASIDE)
 
-    def _needs_protection(self, path: Path) -> bool:
-        """Return whether ``path`` is a file with contents that mustn't be lost.
+    def _is_protected(self, file: Path) -> bool:
+        status = file.stat()
+        return status.st_size > 0 and status.st_mtime >= self._since  # an empty file may be a lock
 
-        After :meth:`back_up`, these are the files from before the join. After :meth:`protect`, they are the files that
-        were changed since its time.
+    def _put_back(self, path: Path) -> None:
+        """Give ``path`` to the oldest version that is set aside.
+
+        There are several if a killed process has left one, or if other processes replay the same steps. All but the
+        oldest were then saved by a replay.
         """
-        if not path.is_file():
-            return False
-        status = path.stat()
-        if not status.st_size:  # an empty file may be a lock
-            return False
-        if self._protected_since is None:
-            return status.st_mtime < self._joined_at
-        return status.st_mtime >= self._protected_since
+        versions = set(path.parent.glob(f".{glob.escape(path.name)}.{SET_ASIDE}*"))
+        oldest = min(filter(self._is_protected, versions), key=os.path.getmtime, default=None)
+        if oldest is None:
+            self._own_paths.add(path)
+        else:
+            versions.remove(oldest)
+            oldest.replace(path)
+        for version in versions:
+            if version.stat().st_mtime >= self._joined_at:
+                version.unlink()
+            else:  # any program may have written it since the kill
+                kept = version.replace(reserve_name(path, EARLIER))
+                logger.warning("GradientMail: A kill has left two versions of %s. The other is %s.", path, kept.name)
+
+
+def set_aside(path: Path, suffix: str) -> Path:
+    """Move a file or folder to a hidden name, and return that. The script gets an empty one to overwrite or delete."""
+    aside = reserve_name(path, suffix)
+    if path.is_dir():
+        aside.unlink()
+        path.rename(aside)
+        path.mkdir(exist_ok=True)
+    else:
+        path.replace(aside)
+        path.touch()
+    shutil.copymode(aside, path)
+    return aside
+
+
+def reserve_name(path: Path, suffix: str) -> Path:
+    """Create an empty file such as ``.best.pt.suffix`` or ``.best.pt.suffix-2``, whose name no other process gets.
+
+    A hidden file doesn't count as a later training's input.
+    """
+    reserved = path.with_name(f".{path.name}.{suffix}")
+    numbers = itertools.count(2)
+    while True:
+        with suppress(FileExistsError):
+            reserved.touch(exist_ok=False)
+            return reserved
+        reserved = path.with_name(f".{path.name}.{suffix}-{next(numbers)}")

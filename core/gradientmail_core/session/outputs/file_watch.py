@@ -1,13 +1,15 @@
-"""Tells a thread's watchers before that thread overwrites, renames, deletes or lists files."""
+"""Tells a thread's watchers before that thread overwrites, deletes or lists files."""
 
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache, wraps
 from pathlib import Path
 from typing import Any, Final
+
+from gradientmail_core.events import logger
+from gradientmail_core.utils.loaded_files import STREAMS
 
 _NATIVE_WRITERS: Final = (
     ("torch.serialization", "_open_zipfile_writer", 0),
@@ -17,85 +19,62 @@ _NATIVE_WRITERS: Final = (
     ("mlx.core", "savez", 0),
 )
 """Functions that open a file without an audit event: the module, the name, and the index of the path argument."""
-_STREAMS: Final = ("/dev/std", "/dev/fd/", "/proc/")
-_CACHES: Final = frozenset({"__pycache__", ".cache"})
-_NO_FOLDER: Final = (None, -1)
-"""The ``dir_fd`` of an audit event whose path isn't relative to an open folder."""
+CACHES: Final = frozenset({"__pycache__", ".cache"})
+WRITE: Final = "write"
+REMOVAL: Final = "removal"
+LISTING: Final = "listing"
+
+Watcher = Callable[[str, Path], None]
+"""Gets what its thread is about to do, and the real path. Streams, caches and watchers' actions are left out."""
+_watchers: list[tuple[Watcher, tuple[int, int]]] = []
+"""Each watcher with its thread, in the order in which they are told."""
+_busy_threads: set[tuple[int, int]] = set()
 
 
-class FileWatcher:
-    """Is told what a thread is about to do with files, except streams and caches. All paths are absolute."""
-
-    def note_write(self, path: Path) -> None:
-        """Handle that ``path`` is about to be written from its beginning."""
-
-    def note_rename(self, source: Path, path: Path) -> None:
-        """Handle that ``source`` is about to be renamed to ``path``."""
-        self.note_write(path)
-
-    def note_removal(self, path: Path) -> None:
-        """Handle that a file or a whole folder is about to be deleted."""
-
-    def note_listing(self, folder: Path) -> None:
-        """Handle that the names in ``folder`` are about to be read."""
-
-
-_watchers: dict[tuple[int, int], list[FileWatcher]] = {}
-"""The watchers by process id and thread id, the newest first."""
-
-
-@contextmanager
-def watching(watcher: FileWatcher) -> Iterator[None]:
-    """Within this context, tell ``watcher`` what the current thread does, before any earlier watcher."""
+def watch(watcher: Watcher, *, is_first: bool = False) -> None:
+    """Tell ``watcher`` what the current thread does, until :func:`unwatch`. With ``is_first``, before the others."""
+    unwatch(watcher)
     _install_audit_hook()
     for module, name, path_index in _NATIVE_WRITERS:
         original = getattr(sys.modules.get(module), name, None)
         if original is not None and not hasattr(original, "reports_writes"):
             setattr(sys.modules[module], name, _wrap_writer(original, path_index))
-    thread = _identify_thread()
-    watchers = _watchers.setdefault(thread, [])
-    watchers.insert(0, watcher)
-    try:
-        yield
-    finally:
-        watchers.remove(watcher)
-        if not watchers:
-            _watchers.pop(thread, None)
+    _watchers.insert(0 if is_first else len(_watchers), (watcher, _identify_thread()))
 
 
-@contextmanager
-def unwatched() -> Iterator[list[FileWatcher]]:
-    """Within this context, the current thread's watchers are told nothing. Yields these watchers."""
-    thread = _identify_thread()
-    watchers = _watchers.pop(thread, [])
-    try:
-        yield watchers
-    finally:
-        if watchers:
-            _watchers[thread] = watchers
+def unwatch(watcher: Watcher) -> bool:
+    """Stop telling ``watcher``. Return whether it was watching, which it never is in a forked process."""
+    for other, (process, thread) in _watchers.copy():
+        if other == watcher:
+            _watchers.remove((watcher, (process, thread)))
+            return process == os.getpid()
+    return False
 
 
 def _identify_thread() -> tuple[int, int]:
-    """Return the ids of the current process and thread. A forked process inherits no watchers."""
     return os.getpid(), threading.get_ident()
 
 
-def _report(method: str, *targets: object, follows_link: bool = True) -> None:
-    """Call a method of the current thread's watchers with the absolute ``targets``, if these are ordinary paths.
-
-    Args:
-        follows_link: Whether the operation changes the file to which a symbolic link points, and not the link.
-    """
-    if _identify_thread() not in _watchers:
+def _report(action: str, target: object, *, follows_link: bool = True) -> None:
+    """Call the current thread's watchers. With ``follows_link``, the action changes a link's target, not the link."""
+    thread = _identify_thread()
+    watchers = [watcher for watcher, watched in _watchers.copy() if watched == thread]
+    if not watchers or thread in _busy_threads or not isinstance(target, str | bytes | os.PathLike):
         return
-    with unwatched() as watchers:
-        names = [os.fsdecode(target) for target in targets if isinstance(target, str | bytes | os.PathLike)]
-        if len(names) < len(targets) or names[-1].startswith(_STREAMS):
-            return
-        paths = [Path(os.path.realpath(name)) for name in names]
-        if _CACHES.isdisjoint(paths[-1].parts) and (follows_link or not os.path.islink(names[-1])):
-            for watcher in watchers:
-                getattr(watcher, method)(*paths)
+    name = os.fsdecode(target)
+    path = Path(os.path.realpath(name))
+    if name.startswith(STREAMS) or CACHES.intersection(path.parts) or (os.path.islink(name) and not follows_link):
+        return
+    _busy_threads.add(thread)
+    try:
+        for watcher in watchers:
+            watcher(action, path)
+    except FileNotFoundError:  # another process of the machine has just set it aside
+        pass
+    except OSError as error:
+        logger.warning("GradientMail: The earlier %s can't be kept: %s.", path, error.strerror)
+    finally:
+        _busy_threads.remove(thread)
 
 
 def _wrap_writer(original: Callable[..., object], path_index: int) -> Callable[..., object]:
@@ -104,7 +83,7 @@ def _wrap_writer(original: Callable[..., object], path_index: int) -> Callable[.
     @wraps(original)
     def write(*args: object, **kwargs: object) -> object:
         if len(args) > path_index:
-            _report("note_write", args[path_index])
+            _report(WRITE, args[path_index])
         return original(*args, **kwargs)
 
     vars(write)["reports_writes"] = True
@@ -119,12 +98,13 @@ def _install_audit_hook() -> None:
         if not _watchers:
             return
         if event == "open" and args[2] & os.O_TRUNC:  # path, mode, flags
-            _report("note_write", args[0])
-        elif event == "os.rename" and args[3] in _NO_FOLDER:  # source, destination, and the folder of each
-            _report("note_rename", args[0], args[1], follows_link=False)
-        elif event in ("os.remove", "shutil.rmtree") and args[-1] in _NO_FOLDER:
-            _report("note_removal", args[0], follows_link=False)
+            _report(WRITE, args[0])
+        elif event == "os.rename" and args[-1] in (None, -1):  # the last one is a folder that the path is relative to
+            if os.path.realpath(args[0]) != os.path.realpath(args[1]):
+                _report(WRITE, args[1], follows_link=False)
+        elif event in ("os.remove", "shutil.rmtree") and args[-1] in (None, -1):
+            _report(REMOVAL, args[0], follows_link=False)
         elif event in ("os.listdir", "os.scandir"):
-            _report("note_listing", args[0])
+            _report(LISTING, args[0])
 
     sys.addaudithook(audit)
