@@ -9,7 +9,7 @@ import hashlib
 import os
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +34,8 @@ class ScriptStart:
         random_states: The encoded :class:`RandomStates` of the moment in which the script imported this library.
         random_file: Where these states are kept for a mailbox that the user has named. The same command gets them
             again, as it may continue a training there.
+        loaded_files: The code and configurations as the script has loaded them, by real path. The bytes are decoded as
+            Latin-1, for JSON. None means that the loaded version is unknown.
     """
 
     words: list[str]
@@ -41,6 +43,7 @@ class ScriptStart:
     inherited_variables: list[str]
     random_states: str
     random_file: str
+    loaded_files: dict[str, str | None] = field(default_factory=dict)
 
 
 def describe_start() -> ScriptStart:
