@@ -82,7 +82,7 @@ def train(options: argparse.Namespace, mailbox: str | None) -> Measurement:
         if options.average:
             trainer.add_callback(MovingAverage(model))
         if mailbox is not None:
-            trainer.add_callback(GradientMailCallback(mailbox, split_work=True, min_nodes=options.machines))
+            trainer.add_callback(GradientMailCallback(mailbox, min_nodes=options.machines))
         started_at = time.monotonic()
         trainer.train()
         return Measurement(time.monotonic() - started_at, model.evaluations, trainer.state.best_metric or 0.0)

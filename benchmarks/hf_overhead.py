@@ -123,7 +123,7 @@ def choose_batch_size() -> int:
 def time_in_turns(batch: int, rounds: int) -> Iterator[tuple[StepTimes, StepTimes]]:
     """Yield step times without and with the callback. The one that runs first alternates."""
     for number in range(rounds):
-        callback = GradientMailCallback(gm.MemoryMailbox(), SETTINGS, callbacks=[])
+        callback = GradientMailCallback(gm.MemoryMailbox(), SETTINGS, split_work=False, callbacks=[])
         order = [[], [callback]] if number % 2 == 0 else [[callback], []]
         measured = [time_training(batch, callbacks) for callbacks in order]
         yield (measured[0], measured[1]) if number % 2 == 0 else (measured[1], measured[0])

@@ -104,7 +104,7 @@ def measure(folder: str) -> dict[str, float]:
     stock: list[StepTime] = []
     ours: list[StepTime] = []
     for pair in range(PAIRS):
-        node = GradientMailStrategy(f"{folder}/{pair}", algorithm)
+        node = GradientMailStrategy(f"{folder}/{pair}", algorithm, split_work=False)
         turns = [(SingleDeviceStrategy("cpu"), stock), (node, ours)]
         for strategy, times in turns if pair % 2 else turns[::-1]:
             times += time_fit(strategy, data)

@@ -85,7 +85,6 @@ def make_strategy(settings: Settings, options: NodeOptions) -> Strategy | str:
         return "auto"
     return GradientMailStrategy(
         mailbox=options.mailbox,
-        split_work=True,
         algorithm=settings.algorithm(),
         node=options.name,
         min_nodes=1 if options.late else options.nodes,

@@ -11,7 +11,7 @@ from pathlib import Path
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 TUTORIALS = ("plain_loop", "lightning_text", "hf_text", "hf_sft_lora", "mlx_text")
 IN_NOTEBOOKS = {
-    "on=sys.argv[1:] or None": 'mailbox="/tmp/my-run", split_work=True',
+    "on=sys.argv[1:] or None": 'mailbox="/tmp/my-run"',
     "sys.argv[1] if len(sys.argv) > 1 else None": '"/tmp/my-run"',
 }
 """A notebook has no command line, and no script that ``on=`` could send. So two notebooks share a directory."""

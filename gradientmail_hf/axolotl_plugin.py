@@ -3,11 +3,10 @@
     gradientmail:
       on: gpu-2
 
-The key holds arguments of :class:`GradientMailCallback`, or just a mailbox's URL. ``split_work`` is on by default.
+The key holds arguments of :class:`GradientMailCallback`, or just a mailbox's URL.
 """
 
 import inspect
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -84,6 +83,4 @@ def make_callback(config: Mapping[str, Any]) -> GradientMailCallback | None:
 
     if "algorithm" in settings:
         settings["algorithm"] = algorithm_from_settings(settings["algorithm"])
-    if ENV_PREFIX + "SPLIT_WORK" not in os.environ:
-        settings.setdefault("split_work", True)
     return GradientMailCallback(**settings)

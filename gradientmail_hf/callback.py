@@ -17,11 +17,13 @@ import os
 import time
 import weakref
 from collections.abc import Mapping, MutableMapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core import ConfigurationError, Mailbox
+from gradientmail_core.adapters.torch.distributed import ask_leader
 from gradientmail_core.compat.deprecated import accept_old_arguments
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback
@@ -51,7 +53,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
 
     * ``on``: machines that share the training's steps, which you reach with ssh: a name, a list, or :class:`Hosts`.
     * ``mailbox``: URL of the bucket or directory that the nodes share. Without ``on``, start the script on each
-      machine yourself, and pass ``split_work=True`` so that they share the steps and finish sooner.
+      machine yourself.
 
     :class:`gradientmail_core.plugin.TrainerOptions` describes the other arguments, which all integrations have.
 
@@ -111,6 +113,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         console.shorten_output(trainer)
         self._run.trainer = trainer
         if trainer not in self._patched_trainers:
+            self.follow_stored_run(partial(ask_leader, trainer.args.world_size))
             self._patched_trainers.add(trainer)
             TrainerPatches(self._run, lambda: self._mode).install(trainer, self)
 

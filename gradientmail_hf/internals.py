@@ -70,7 +70,7 @@ def check_version(trainer: Trainer, *, splits_work: bool) -> None:
     if version < (4, 56):
         raise ConfigurationError(
             f"split_work needs transformers 4.56 or newer, and this is {transformers.__version__}.",
-            "Install a newer one that your other packages allow, such as transformers==4.56.2.",
+            "Install a newer one that your other packages allow, such as 4.56.2, or pass split_work=False.",
         )
     loop_names = [RUN_EPOCH, "_tr_loss"] if version >= (5, 3) else ["get_batch_samples"]
     names = [*loop_names, EVALUATE, FINISH_STEP, DETERMINE_BEST, "_load_rng_state", "_globalstep_last_logged"]

@@ -262,13 +262,15 @@ def check_splittable(trainer: Trainer) -> None:
     if any(cls.__name__ == "AsyncGRPOTrainer" for cls in type(trainer).__mro__):
         raise ConfigurationError(
             "AsyncGRPOTrainer generates for the whole dataset on every machine, so split_work can't divide its work.",
-            "Use GRPOTrainer.",
+            "Use GRPOTrainer, or pass split_work=False.",
         )
     if count_block_steps(trainer) > 1 and not (hasattr(trainer, COMPLETIONS) and hasattr(trainer, BATCH_COUNT)):
         raise ConfigurationError(
             "This trainer uses its completions in several optimizer steps, and split_work may give these to different "
             "machines.",
-            "Set num_iterations=1, and leave steps_per_generation out.",
+            "Set num_iterations=1, and leave steps_per_generation out. Or pass split_work=False.",
         )
     if getattr(trainer, "get_sp_size", lambda: 1)() > 1:
-        raise ConfigurationError("split_work doesn't support sequence parallelism.", "Leave one of them out.")
+        raise ConfigurationError(
+            "split_work doesn't support sequence parallelism.", "Leave it out, or pass split_work=False."
+        )

@@ -42,11 +42,11 @@ class SessionHooks:
 
         This runs before Lightning chooses directories and restores a checkpoint.
         """
-        self._directories.find_undecided(trainer, is_job=self._shared_job.is_enabled and stage == "fit")
         if stage == "fit":
             allow_same_config(trainer)
             share_sigterm(trainer)
             self._strategy.set_up_training(trainer)
+        self._directories.find_undecided(trainer, is_job=self._shared_job.is_enabled and stage == "fit")
 
     def teardown(self, trainer: "Trainer", pl_module: "LightningModule", stage: str) -> None:
         """Let other nodes use this trainer's checkpoint directories."""

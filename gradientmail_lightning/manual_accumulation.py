@@ -29,7 +29,7 @@ _CAUSE: Final = (
 )
 _REMEDY: Final = (
     "Use automatic optimization with Trainer(accumulate_grad_batches=N). Or load batches that are N times as large, "
-    "call manual_backward for each part of one, and step in every training_step."
+    "call manual_backward for each part of one, and step in every training_step. Or pass split_work=False."
 )
 _JUDGED_BATCHES: Final = 8  # among fewer, a script may skip half by chance
 

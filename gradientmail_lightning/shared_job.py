@@ -93,7 +93,7 @@ class SharedJob:
         if is_frozen:
             raise ConfigurationError(
                 "All parameters are frozen when training begins, so split_work can't join the run yet.",
-                "Unfreeze the first ones before trainer.fit().",
+                "Unfreeze the first ones before trainer.fit(), or pass split_work=False.",
             )
         self._evaluations.finish_loading()
         internals.hide_stand_ins(trainer, JobLoader)

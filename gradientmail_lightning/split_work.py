@@ -607,7 +607,7 @@ def _find_data(trainer: "Trainer") -> TrainData:
         if is_used:
             raise ConfigurationError(
                 f"split_work doesn't support {obstacle}, because it must know the batches of each step in advance.",
-                "Leave one of them out.",
+                "Leave it out, or pass split_work=False.",
             )
     return data
 
@@ -629,5 +629,5 @@ def _refuse_reloading() -> ConfigurationError:
     return ConfigurationError(
         "split_work doesn't support reload_dataloaders_every_n_epochs, because the machines divide an epoch's "
         "batches before its loader would exist.",
-        "Leave it out. To choose other samples in each epoch, use a sampler with set_epoch.",
+        "Leave it out, or pass split_work=False. To choose other samples in each epoch, use a sampler with set_epoch.",
     )

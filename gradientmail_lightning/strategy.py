@@ -21,6 +21,7 @@ Special cases (Lightning):
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -28,6 +29,8 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from gradientmail_core import ConfigurationError, Mailbox, Session
+from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
+from gradientmail_core.adapters.torch.distributed import ask_leader
 from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.compat.deprecated import accept_old_arguments
 from gradientmail_core.compat.old_members import keep_old_members
@@ -68,7 +71,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
 
     * ``on``: machines that share the training's steps, which you reach with ssh: a name, a list, or :class:`Hosts`.
     * ``mailbox``: URL of the bucket or directory that the nodes share. Without ``on``, start the script on each
-      machine yourself, and pass ``split_work=True`` so that they share the steps and finish sooner.
+      machine yourself.
     * ``algorithm``: may also be a dictionary of ``DiLoCo``'s settings.
     * ``callbacks``: functions that receive every event of the session. They aren't Lightning callbacks.
     * ``epoch``: with ``global_batch_size``, ``"steps"`` keeps the number of batches in an epoch, and ``"samples"``
@@ -191,9 +194,14 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             return loader
         if not trainer.training:
             return self._shared_job.wrap_evaluation_loader(loader, trainer)
+        is_trial = self._is_trial(trainer)
+        if self._splits_by_default and isinstance(getattr(loader, "dataset", None), SharedQueueDataset):
+            self.split_work = False
+        if not is_trial:
+            self._splits_by_default = False  # all later loaders must be wrapped like this one
         if self._training.splits_work:
             return self._shared_job.wrap_loader(loader, trainer)
-        return self._separate_steps.wrap_loader(loader, trainer, self.replica, is_trial=self._is_trial(trainer))
+        return self._separate_steps.wrap_loader(loader, trainer, self.replica, is_trial=is_trial)
 
     def barrier(self, name: str | None = None) -> None:
         """Wait for the node's other processes. After the barrier ``run-stage``, a loader may join the run early."""
@@ -255,9 +263,12 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     # -- called by the plugin's callback, in hooks.py ------------------------------------------------------
 
     def set_up_training(self, trainer: "Trainer") -> None:
-        """Let the trainer restore the node's newest remote checkpoint, and note which settings its tuners search."""
+        """Note which settings the trainer's tuners search. Read the run's mode, and the node's remote checkpoint."""
         self._tuned_settings.find_tuners(trainer)
-        if self.remote_checkpoint_every is not None and not get_settings(trainer).fast_dev_run:
+        if get_settings(trainer).fast_dev_run:
+            return
+        self.follow_stored_run(partial(ask_leader, trainer.world_size))
+        if self.remote_checkpoint_every is not None:
             self._remote_checkpoint.download(trainer, self.node)
 
     def begin_training(self, trainer: "Trainer") -> None:

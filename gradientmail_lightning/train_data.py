@@ -89,7 +89,9 @@ class TrainData:
 
 def refuse_endless() -> ConfigurationError:
     """Return the error for a training with ``split_work`` that has neither ``max_steps`` nor ``max_epochs``."""
-    return ConfigurationError("split_work needs to know when training ends.", "Set max_steps or max_epochs.")
+    return ConfigurationError(
+        "split_work needs to know when training ends.", "Set max_steps or max_epochs, or pass split_work=False."
+    )
 
 
 def _count_epoch(loader: Iterable[object], limit: int | None, trainer: "Trainer") -> int:
@@ -102,6 +104,6 @@ def _count_epoch(loader: Iterable[object], limit: int | None, trainer: "Trainer"
     if not trainer.strategy.reduce_boolean_decision(count == trainer.strategy.broadcast(count)):
         raise ConfigurationError(
             f"The train loader has {count:,} batches in this process, and another number in others of this machine.",
-            "Set limit_train_batches to a number that every process reaches.",
+            "Set limit_train_batches to a number that every process reaches, or pass split_work=False.",
         )
     return count

@@ -216,7 +216,7 @@ def _check_session(session: object) -> None:
     if isinstance(session, str | os.PathLike):
         raise ConfigurationError(
             "The first argument of GradientMailCallback is a session.",
-            f"Write GradientMailCallback(mailbox={os.fspath(session)!r}, split_work=True).",
+            f"Write GradientMailCallback(mailbox={os.fspath(session)!r}).",
         )
     if session is not None and not getattr(session, "is_joined", False):
         raise ConfigurationError(

@@ -90,7 +90,7 @@ def find_train() -> FunctionType:
     if not isinstance(train, FunctionType) or "range" not in train.__code__.co_names:
         raise ConfigurationError(
             "split_work doesn't know how this version of mlx-lm counts its iterations.",
-            f"Install mlx-lm {VERSIONS}, or leave split_work out.",
+            f"Install mlx-lm {VERSIONS}, or pass split_work=False.",
         )
     warn_if_untested("mlx-lm")
     return train

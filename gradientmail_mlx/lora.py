@@ -86,9 +86,8 @@ def _build_parser() -> argparse.ArgumentParser:
         parser.add_argument(f"--{name}", help=description)
     parser.add_argument(
         "--split-work",
-        action="store_true",
-        default=None,
-        help="share the iterations among the machines to finish sooner",
+        action=argparse.BooleanOptionalAction,
+        help="share the iterations among the machines to finish sooner (default), or make all on each",
     )
     parser.add_argument("--min-nodes", type=int, default=1, help="wait for this many nodes before training starts")
     parser.add_argument("--max-batch-size", type=int, help="with --global-batch-size, the most rows of an iteration")

@@ -117,7 +117,7 @@ def train(
 
     * ``on``: machines that share the training's steps, which you reach with ssh: a name, a list, or :class:`Hosts`.
     * ``mailbox``: URL of the bucket or directory that the nodes share. Without ``on``, start the script on each
-      machine yourself, and pass ``split_work=True`` so that they share the steps and finish sooner.
+      machine yourself.
     * ``session``: a session of ``model``, joined or not, instead of the settings of a new one. It is closed at the end.
     * ``tokens``: function that returns the size of a batch (default: its tokens without padding).
     * ``max_batch_size``: with ``global_batch_size``, the most rows of an iteration.
@@ -152,6 +152,7 @@ def run_training(call: TrainCall, options: TrainerOptions, session: Session | No
 
     training = Training(options)
     access = MlxAccess(adapter, call.optimizer, args, options)
+    options.follow_stored_run(lambda work: access.open_stage().run(work))
     job = _prepare_job(call, args, training, access) if training.splits_work else None
     run_loop = mlx_trainer.train if job is None else job.make_train()
 

@@ -80,7 +80,7 @@ def _isolate(log: Path) -> Iterator[Path]:
 
 
 def _prepare_node(trial: Trial, job: Job, endpoint: str) -> Callable[[], object]:
-    options = {"mailbox": f"s3://mailbox/run?endpoint_url={endpoint}", "split_work": True, "min_nodes": trial.nodes}
+    options = {"mailbox": f"s3://mailbox/run?endpoint_url={endpoint}", "min_nodes": trial.nodes}
     return prepare(Script(job.task, trial.steps, trial.rate, trial.seed, options if endpoint else None), job)
 
 

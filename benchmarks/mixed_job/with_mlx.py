@@ -33,7 +33,7 @@ def share_job(data: Path, seed: int, mailbox: Path) -> int:
         batches.append(batch)
         return int(batch[0].size)
 
-    callback = GradientMailCallback(mailbox=mailbox, split_work=True, min_nodes=2, tokens=count_tokens)
+    callback = GradientMailCallback(mailbox=mailbox, min_nodes=2, tokens=count_tokens)
     with tempfile.TemporaryDirectory() as folder:
         file = f"{folder}/adapters.safetensors"
         args = TrainingArgs(batch_size=task.BATCH, iters=task.STEPS, max_seq_length=task.ROW_TOKENS, adapter_file=file)

@@ -18,7 +18,7 @@ def train(data: Path, seed: int, steps: int, mailbox: Path | None) -> tuple[Any,
     lora = peft.LoraConfig(r=task.RANK, lora_alpha=task.ALPHA, target_modules=list(task.MODULES), task_type="CAUSAL_LM")
     model = peft.get_peft_model(_load_base(), lora)
     samples = [{"input_ids": row, "labels": row} for row in task.read_training_rows(data)]
-    callbacks = [] if mailbox is None else [GradientMailCallback(mailbox=mailbox, split_work=True, min_nodes=2)]
+    callbacks = [] if mailbox is None else [GradientMailCallback(mailbox=mailbox, min_nodes=2)]
     with tempfile.TemporaryDirectory() as folder:
         args = transformers.TrainingArguments(
             folder,

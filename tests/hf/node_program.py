@@ -52,7 +52,12 @@ def main() -> None:
         global_batch_size=options.get("global_batch_size"),
     )
     callback = GradientMailCallback(
-        options["mailbox"], algorithm, node=options["node"], min_nodes=options["nodes"], evaluate="global"
+        options["mailbox"],
+        algorithm,
+        node=options["node"],
+        min_nodes=options["nodes"],
+        evaluate="global",
+        split_work=False,
     )
     settings = {"max_steps": options["steps"], "ddp_backend": "gloo", "seed": options.get("seed", 42)}
     evaluation = {"eval_strategy": "steps", "eval_steps": 5} if options.get("evaluated") else {}

@@ -101,7 +101,7 @@ class RecordingCallback(GradientMailCallback):
         **options: Any,
     ) -> None:
         settings = DiLoCo(global_batch_size=8) if shares or parts else DiLoCo()
-        super().__init__(mailbox="memory://", **{"algorithm": settings, "node": "a", **options})
+        super().__init__(mailbox="memory://", **{"algorithm": settings, "node": "a", "split_work": False, **options})
         self.sessions: list[RecordingSession] = []
         self.commits, self.fail_at, self.shares = commits, fail_at, shares or {}
         self.start, self.parts = start, parts or {}

@@ -327,7 +327,7 @@ def test_each_attempt_of_auto_find_batch_size_is_a_session(tmp_path):
 def test_auto_find_batch_size_rejoins_the_run(tmp_path):
     """With a real session: the lease of the failed attempt must be released."""
     settings = DiLoCo(sync_every=2, fragments=1, overlap_steps=0, follow=False)
-    callback = GradientMailCallback(MemoryMailbox(), settings, node="a", callbacks=[])
+    callback = GradientMailCallback(MemoryMailbox(), settings, node="a", callbacks=[], split_work=False)
     trainer = fit(tmp_path, callback, auto_find_batch_size=True, failures={5: RuntimeError("CUDA out of memory.")})
     assert trainer.state.global_step == 8 and len(trainer.read) == 9
     assert trainer.state.log_history[-1]["gradientmail/round"] == 4

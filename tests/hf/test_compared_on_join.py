@@ -17,7 +17,7 @@ def train(folder, node, *, words="ab", held_out=(0, 1), rate=0.001):
     vocabulary = {word: number for number, word in enumerate(["<pad>", *words])}
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel(vocabulary)), pad_token="<pad>")
     args = TrainingArguments(folder / node, max_steps=1, learning_rate=rate, save_strategy="no", use_cpu=True)
-    callbacks = [GradientMailCallback(folder / "run", node=node, follow_run=False)]
+    callbacks = [GradientMailCallback(folder / "run", node=node, follow_run=False, split_work=False)]
     data = {"train_dataset": ROWS, "eval_dataset": ROWS.select(held_out)}
     Trainer(llama(), args, processing_class=tokenizer, callbacks=callbacks, **data).train()
 
@@ -53,7 +53,9 @@ def test_new_model_continues_the_run_only_if_nothing_but_max_steps_differs(tmp_p
         model, calls = llama(**config or {}), []
         model.register_forward_hook(lambda *_: calls.append(1))
         data = rows or ROWS.select([0, 1, 2])
-        Trainer(model, args, train_dataset=data, callbacks=[GradientMailCallback(tmp_path / "run")]).train()
+        Trainer(
+            model, args, train_dataset=data, callbacks=[GradientMailCallback(tmp_path / "run", split_work=False)]
+        ).train()
         return len(calls)
 
     assert (count_steps(2), count_steps(3, **change)) == (2, steps)

@@ -14,7 +14,7 @@ ALGORITHM = DiLoCo(sync_every=2, fragments=1)
 
 
 def make_callback(folder, node="a"):
-    return GradientMailCallback(folder / "run", ALGORITHM, node=node, callbacks=[])
+    return GradientMailCallback(folder / "run", ALGORITHM, node=node, callbacks=[], split_work=False)
 
 
 def test_second_training_starts_again(tmp_path):
@@ -69,7 +69,12 @@ def test_two_nodes_resume_from_the_same_checkpoint(tmp_path):
     """A training continues from a checkpoint on a shared disk, in a new run, with two nodes."""
     # The first node stands still while the second one trains, so there are no merges to wait for.
     options = {"algorithm": DiLoCo(sync_every=100, fragments=1), "close_timeout": 0.5}
-    fit(tmp_path, GradientMailCallback(tmp_path / "first", ALGORITHM), save_strategy="steps", save_steps=4)
+    fit(
+        tmp_path,
+        GradientMailCallback(tmp_path / "first", ALGORITHM, split_work=False),
+        save_strategy="steps",
+        save_steps=4,
+    )
     names = []
 
     class StartSecond(TrainerCallback):
@@ -81,7 +86,7 @@ def test_two_nodes_resume_from_the_same_checkpoint(tmp_path):
         path = tmp_path / "checkpoint-4" / "gradientmail.json"
         if saved_by is not None:
             path.write_text(path.read_text().replace(names[0], saved_by))
-        callback = GradientMailCallback(tmp_path / "run", callbacks=[], **options)
+        callback = GradientMailCallback(tmp_path / "run", callbacks=[], split_work=False, **options)
         others = [StartSecond()] if saved_by is None else []
         trainer = make_trainer(tmp_path, [callback, *others], llama(1))
         if saved_by is None:
@@ -104,7 +109,9 @@ def test_adapters_that_are_added_later_are_merged(tmp_path, sync_every):
                 added = [parameter for parameter in model.parameters() if parameter not in known]
                 kwargs["optimizer"].param_groups[0]["params"].extend(added)
 
-    callback = GradientMailCallback(tmp_path / "run", DiLoCo(sync_every=sync_every), node="a", callbacks=[])
+    callback = GradientMailCallback(
+        tmp_path / "run", DiLoCo(sync_every=sync_every), node="a", callbacks=[], split_work=False
+    )
     trainer = fit(tmp_path, [callback, AddAdapter()])
     assert trainer.state.global_step == 8
     merged = download_model(tmp_path / "run").tensors

@@ -141,7 +141,7 @@ def test_only_indices_are_skipped(loader, place):
 def test_late_trainer_ends_at_the_same_step(tmp_path):
     store, settings = MemoryMailbox(), DiLoCo(sync_every=2, fragments=1, overlap_steps=0, follow=False)
     for node, steps in {"a": 8, "b": 12}.items():
-        callback = GradientMailCallback(store, settings, node=node, callbacks=[])
+        callback = GradientMailCallback(store, settings, node=node, callbacks=[], split_work=False)
         trainer = make_trainer(tmp_path / node, callback, max_steps=steps)
         trainer.train()
         assert trainer.state.global_step == steps

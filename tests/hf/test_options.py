@@ -31,7 +31,12 @@ def test_named_syncer_creates_the_run(source, tmp_path, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_SYNCER", "a" if source == "environment" else "b")
     options = {"syncer": "a"} if source == "argument" else {}
     settings = DiLoCo(sync_every=4, fragments=1)
-    fit(tmp_path, GradientMailCallback((tmp_path / "run").as_uri(), settings, node="a", callbacks=[], **options))
+    fit(
+        tmp_path,
+        GradientMailCallback(
+            (tmp_path / "run").as_uri(), settings, node="a", callbacks=[], split_work=False, **options
+        ),
+    )
     manifest = json.loads((tmp_path / "run" / "manifest.json").read_bytes())
     assert (manifest["create_guarantee"], manifest["aggregators"]) == ("none", ["a"])
 
@@ -51,7 +56,7 @@ def test_node_with_role_either_replaces_the_syncer(tmp_path):
                 election.wait(state.global_step)
 
         options = {"role": "either", "lease_timeout": LEASE_SECONDS, "callbacks": [election.on_event]}
-        callback = GradientMailCallback((tmp_path / "run").as_uri(), SETTINGS, node="e", **options)
+        callback = GradientMailCallback((tmp_path / "run").as_uri(), SETTINGS, node="e", split_work=False, **options)
         fit(tmp_path, [callback, Wait()])
     assert election.elections[0] is True and election.aggregated_rounds >= 2
 

@@ -24,7 +24,7 @@ EVERY, STEPS = 6, 20
 
 def node(folder: Path, **options: Any) -> GradientMailCallback:
     settings: dict[str, Any] = {"node": "a", "remote_checkpoint_every": EVERY, "algorithm": EXACT, "callbacks": ()}
-    return GradientMailCallback((folder / "run").as_uri(), **{**settings, **options})
+    return GradientMailCallback((folder / "run").as_uri(), split_work=False, **{**settings, **options})
 
 
 def model_with_dropout(seed: int) -> Any:

@@ -103,6 +103,7 @@ def main() -> None:
         node=options["node"],
         min_nodes=options["nodes"],
         evaluate="global",
+        split_work=False,
         **stock,
     )
     torch.manual_seed(options.get("seed", 1))

@@ -112,7 +112,8 @@ def _recording_strategy(base: Any) -> Any:
         ) -> None:
             shares = {0: sum(parts[0].sizes)} if parts else shares
             algorithm = DiLoCo(global_batch_size=shares[0] if shares else None)
-            super().__init__(**{"mailbox": "memory://", "algorithm": algorithm, "node": "a", **options})
+            settings = {"mailbox": "memory://", "algorithm": algorithm, "node": "a", "split_work": False}
+            super().__init__(**settings | options)
             self.sessions: list[RecordingSession] = []
             self.parts = parts or {}
             self.commits, self.fail_at, self.shares, self.start = commits, fail_at, shares, start

@@ -35,7 +35,9 @@ def main(mailbox, moment):
 
     Session.step, DirectoryMailbox.put = step, put_slowly
     module = pl.Module(training_step=training_step)
-    strategy = pl.gm.GradientMailDDPStrategy(mailbox, DiLoCo(sync_every=100, fragments=1), process_group_backend="gloo")
+    strategy = pl.gm.GradientMailDDPStrategy(
+        mailbox, DiLoCo(sync_every=100, fragments=1), process_group_backend="gloo", split_work=False
+    )
     pl.fit(module, strategy, batches(40), devices=2)
 
 

@@ -38,6 +38,7 @@ def command_line(pl, *arguments, run=True, saves=False):
 
 def test_same_command_starts_again_but_another_config_is_protected(pl, tmp_path: Path, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_MAILBOX", str(tmp_path / "run"))
+    monkeypatch.setenv("GRADIENTMAIL_SPLIT_WORK", "0")
     words = "fit", "--seed_everything=0", "--trainer.strategy=gradientmail", f"--trainer.default_root_dir={tmp_path}"
     command_line(pl, *words, "--trainer.max_steps=2", saves=True)
     saved = (tmp_path / "config.yaml").read_text()
@@ -68,6 +69,7 @@ def test_strategy_class_with_arguments(pl, tmp_path: Path):
         "--trainer.max_epochs=1",
         f"--trainer.strategy={NAMESPACES[pl.name]}.GradientMailStrategy",
         f"{init}.mailbox={url}",
+        f"{init}.split_work=false",
         f"{init}.node=berlin",
         f"{init}.evaluate=global",
         f"{init}.max_batch_size=64",

@@ -23,7 +23,7 @@ class Regression(lightning.LightningModule):
 
 
 def fit(folder, node, steps, rate, held_out):
-    strategy, rows = GradientMailStrategy(mailbox=folder, node=node), torch.ones(4, 2)
+    strategy, rows = GradientMailStrategy(mailbox=folder, node=node, split_work=False), torch.ones(4, 2)
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "num_sanity_val_steps": 0}
     trainer = lightning.Trainer(max_steps=steps, strategy=strategy, accelerator="cpu", **quiet)
     trainer.fit(Regression(rate), DataLoader(rows), DataLoader(Subset(rows, held_out)))

@@ -37,7 +37,7 @@ class Crash(Callback):
 
 folder = sys.argv[1]
 # By default, a slow machine would merge before the crash, and the run would be ahead of the checkpoint.
-strategy = pl.gm.GradientMailStrategy(f"{folder}/run", DiLoCo(sync_every=100, fragments=1))
+strategy = pl.gm.GradientMailStrategy(f"{folder}/run", DiLoCo(sync_every=100, fragments=1), split_work=False)
 callbacks = [ModelCheckpoint(save_last=True), Crash()]
 options = {"callbacks": callbacks, "enable_checkpointing": True, "default_root_dir": folder, "max_epochs": 2}
 pl.fit(pl.Module(), strategy, batches(), ckpt_path="last", **options)
@@ -66,7 +66,7 @@ def test_checkpoint_can_be_saved_before_training(pl, tmp_path):
 def test_exported_model_loads_into_the_module_that_trained(pl, tmp_path):
     module = pl.Module()
     module.net = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
-    pl.fit(module, pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1)))
+    pl.fit(module, pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1), split_work=False))
     write_safetensors(download_model(tmp_path / "run"), tmp_path / "model.safetensors")
     twin = pl.Module()
     twin.net = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
@@ -92,7 +92,7 @@ def with_backbone(pl):
 def test_backbone_finetuning_merges_the_unfrozen_layers(pl, tmp_path, caplog):
     module = with_backbone(pl)
     frozen = module.backbone.weight.clone()
-    strategy = pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1))
+    strategy = pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1), split_work=False)
     finetuning = pl.pl.callbacks.BackboneFinetuning(unfreeze_backbone_at_epoch=1)
     with caplog.at_level(logging.WARNING, logger=pl.name):
         trainer = pl.fit(module, strategy, callbacks=[finetuning], max_epochs=3)
@@ -127,7 +127,7 @@ def test_two_nodes_finetune_two_models_and_validate_the_merged_ones(lightning, t
         return module.state_dict()
 
     def train(node, size):
-        strategy = lightning.gm.GradientMailStrategy(tmp_path / "run", node=node, min_nodes=2)
+        strategy = lightning.gm.GradientMailStrategy(tmp_path / "run", node=node, min_nodes=2, split_work=False)
         return [finetune(strategy, size) for _ in range(2)]
 
     pretrained = nn.Linear(3, 3).state_dict()
@@ -154,7 +154,9 @@ def test_frozen_model_can_be_unfrozen_in_the_first_epoch(pl):
 
 def test_late_node_follows_to_the_unfrozen_layers(pl, tmp_path):
     def train(node):
-        strategy = pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1), node=node)
+        strategy = pl.gm.GradientMailStrategy(
+            tmp_path / "run", DiLoCo(sync_every=4, fragments=1), node=node, split_work=False
+        )
         finetuning = pl.pl.callbacks.BackboneFinetuning(unfreeze_backbone_at_epoch=1)
         torch.manual_seed(0)
         module, steps = with_backbone(pl), []
@@ -204,7 +206,7 @@ def test_no_thread_is_left_after_training(pl, tmp_path):
     before = set(threading.enumerate())
     module = pl.Module()
     module.wide = nn.Linear(600, 600)  # large enough to be merged on several threads
-    pl.fit(module, pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1)))
+    pl.fit(module, pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1), split_work=False))
     assert set(threading.enumerate()) <= before
 
 
@@ -220,7 +222,7 @@ def test_last_node_leaves_without_waiting_for_the_others(lightning, tmp_path):
             seconds[trainer.strategy.node] = time.monotonic()
 
     def train(node):
-        strategy = lightning.gm.GradientMailStrategy(tmp_path / "run", node=node, min_nodes=2)
+        strategy = lightning.gm.GradientMailStrategy(tmp_path / "run", node=node, min_nodes=2, split_work=False)
         lightning.fit(lightning.Module(), strategy, callbacks=[Watch()])
         seconds[node] = time.monotonic() - seconds[node]
 
@@ -252,7 +254,7 @@ def test_node_that_rejoins_within_an_epoch_ends_with_the_others(pl):
 
 
 def test_second_fit_trains_again(pl, tmp_path):
-    strategy = pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1))
+    strategy = pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1), split_work=False)
     trainer = pl.fit(pl.Module(), strategy)
     trainer.fit_loop.max_epochs = 2
     trainer.fit(trainer.lightning_module, batches())
@@ -270,7 +272,7 @@ def test_second_fit_of_a_new_module_ends_as_with_the_stock_strategy(pl, tmp_path
         trainer.fit(second, batches(), ckpt_path=checkpoint and folder / checkpoint)
         return second.state_dict()
 
-    ours = fit_twice(tmp_path / "ours", pl.gm.GradientMailStrategy(tmp_path / "run"))
+    ours = fit_twice(tmp_path / "ours", pl.gm.GradientMailStrategy(tmp_path / "run", split_work=False))
     torch.testing.assert_close(ours, fit_twice(tmp_path / "stock", "auto"), atol=1e-3, rtol=0)
     assert any((tmp_path / "run").glob("stage-*")) == (checkpoint != "epoch=1-step=16.ckpt")
 

@@ -98,13 +98,13 @@ def test_evaluation_without_training_loads_the_newest_commit(pl, run, kind):
     module = pl.Module(validation_step=evaluate_step, test_step=evaluate_step)
     before = module.net.bias.item()
     for evaluate, expected in (("global", 3.0), ("local", before)):
-        strategy = pl.gm.GradientMailStrategy(mailbox=run, evaluate=evaluate)
+        strategy = pl.gm.GradientMailStrategy(mailbox=run, evaluate=evaluate, split_work=False)
         getattr(pl.pl.Trainer(strategy=strategy, **QUIET), kind)(module, batches(1), verbose=False)
         assert (seen.pop(), module.net.bias.item()) == (expected, before)
 
 
 def test_evaluation_without_a_run_is_refused(pl, tmp_path):
     (tmp_path / "empty").mkdir()
-    strategy = pl.gm.GradientMailStrategy(mailbox=(tmp_path / "empty").as_uri(), evaluate="global")
+    strategy = pl.gm.GradientMailStrategy(mailbox=(tmp_path / "empty").as_uri(), evaluate="global", split_work=False)
     with pytest.raises(RunMismatch, match="no run at"):
         pl.pl.Trainer(strategy=strategy, **QUIET).validate(pl.Module(), batches(1), verbose=False)

@@ -38,7 +38,9 @@ def test_ranks_with_other_statistics_save_equally_often(tmp_path):
 
 
 if __name__ == "__main__":
-    strategy = GradientMailDDPStrategy(Path(sys.argv[1], "run"), callbacks=[], timeout=timedelta(seconds=60))
+    strategy = GradientMailDDPStrategy(
+        Path(sys.argv[1], "run"), callbacks=[], timeout=timedelta(seconds=60), split_work=False
+    )
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, default_root_dir=sys.argv[1], logger=False
     )

@@ -48,7 +48,7 @@ def train(pl: Any, folder: Path, module: Any, loader: Any = None, trainer: Any =
     settings: dict[str, Any] = {
         "node": "a", "buffers": "local", "remote_checkpoint_every": EVERY, "algorithm": EXACT, "callbacks": (),
     }  # fmt: skip
-    strategy = pl.gm.GradientMailStrategy((folder / "run").as_uri(), **{**settings, **options})
+    strategy = pl.gm.GradientMailStrategy((folder / "run").as_uri(), split_work=False, **{**settings, **options})
     data = batches(BATCHES, shuffle=True) if loader is None else loader
     pl.fit(module, strategy, data, **{"max_epochs": EPOCHS, **(trainer or {})})
     return strategy

@@ -13,6 +13,7 @@ from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.pattern_records import UnitKey
 from gradientmail_core.protocol.records import Claim
+from gradientmail_core.session.admin.download import download_model
 from gradientmail_lightning import SharedQueueDataset
 from tests.lightning.nodes import QUIET, batches
 
@@ -38,7 +39,7 @@ def watching(pl, **overrides):
 def strategy(pl, tmp_path, node="a", **options):
     algorithm = DiLoCo(sync_every=4, fragments=1, follow=False, **options.pop("settings", {}))
     kind = options.pop("kind", pl.gm.GradientMailStrategy)
-    return kind((tmp_path / "run").as_uri(), algorithm, node=node, **options)
+    return kind((tmp_path / "run").as_uri(), algorithm, node=node, split_work=False, **options)
 
 
 def loader(**options):
@@ -62,6 +63,21 @@ def test_single_node_reads_everything_in_each_pass(lightning, tmp_path, shuffle,
     assert sorted(first) == sorted(second) == list(range(ROWS))
     assert (first == list(range(ROWS))) is (first == second) is not shuffle
     assert (trainer.global_step, trainer.current_epoch) == (24, 2)
+
+
+def test_queue_chooses_separate_steps(lightning, tmp_path):
+    module, seen = watching(lightning)
+    lightning.fit(module, lightning.gm.GradientMailStrategy(tmp_path / "run"), loader())
+    assert numbers(seen) == list(range(ROWS))
+    assert download_model(tmp_path / "run").job_steps is None
+
+
+@pytest.mark.parametrize("is_second", [False, True])
+def test_queue_in_a_job_names_the_remedy(lightning, tmp_path, is_second):
+    shared = lightning.gm.GradientMailStrategy(tmp_path / "run", split_work=None if is_second else True)
+    data = [DataLoader(rows(), batch_size=4), loader()] if is_second else loader()
+    with pytest.raises(ConfigurationError, match=r"SharedQueueDataset.*split_work=False"):
+        lightning.fit(lightning.Module(), shared, data)
 
 
 def test_two_nodes_divide_each_pass(pl, tmp_path):

@@ -90,7 +90,9 @@ def test_grace_period_starts_with_the_signal(pl, tmp_path, monkeypatch):
         return self.loss(batch[0])
 
     events = []
-    strategy = pl.gm.GradientMailStrategy(tmp_path, DiLoCo(sync_every=100, fragments=1), callbacks=[events.append])
+    strategy = pl.gm.GradientMailStrategy(
+        tmp_path, DiLoCo(sync_every=100, fragments=1), callbacks=[events.append], split_work=False
+    )
     with pytest.raises(SystemExit) as ended:
         pl.fit(pl.Module(training_step=training_step), strategy)
     assert ended.value.code == 143 and merged_steps(tmp_path) == 5

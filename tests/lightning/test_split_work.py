@@ -163,3 +163,13 @@ def test_reason_for_the_end_is_printed_once(ns, limit, tmp_path, caplog):
             rank_zero.log.removeHandler(caplog.handler)
     # A record that also propagates is captured twice.
     assert len({id(one) for one in caplog.records if "`Trainer.fit` stopped" in one.getMessage()}) == 1
+
+
+def test_refused_trainer_runs_with_the_remedy_of_the_error(ns, tmp_path):
+    def fit(**options):
+        strategy = ns.gm.GradientMailStrategy(tmp_path / "run", **options)
+        return ns.fit(ns.Module(), strategy, callbacks=[ns.pl.callbacks.GradientAccumulationScheduler({0: 2})])
+
+    with pytest.raises(ConfigurationError, match="pass split_work=False"):
+        fit()
+    assert fit(split_work=False).global_step == 4

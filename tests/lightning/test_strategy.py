@@ -44,7 +44,9 @@ def test_named_syncer_creates_the_run(lightning, source, tmp_path, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_SYNCER", "a" if source == "environment" else "b")
     options = {"syncer": "a"} if source == "argument" else {}
     algorithm = DiLoCo(sync_every=4, fragments=1)
-    strategy = lightning.gm.GradientMailStrategy((tmp_path / "run").as_uri(), algorithm, node="a", **options)
+    strategy = lightning.gm.GradientMailStrategy(
+        (tmp_path / "run").as_uri(), algorithm, node="a", split_work=False, **options
+    )
     lightning.fit(lightning.Module(), strategy)
     manifest = json.loads((tmp_path / "run" / "manifest.json").read_bytes())
     assert (manifest["create_guarantee"], manifest["aggregators"]) == ("none", ["a"])
@@ -238,7 +240,7 @@ def test_late_node_starts_with_merged_batch_norm_statistics(pl, tmp_path):
     def strategy(node):
         algorithm = DiLoCo(sync_every=4, fragments=2, delta_codec="F32")
         url = (tmp_path / "run").as_uri()
-        return pl.gm.GradientMailStrategy(mailbox=url, algorithm=algorithm, node=node)
+        return pl.gm.GradientMailStrategy(mailbox=url, algorithm=algorithm, node=node, split_work=False)
 
     first = with_batch_norm(pl)
     pl.fit(first, strategy("a"))
@@ -326,7 +328,9 @@ def test_session_continues_from_a_checkpoint(pl, tmp_path, caplog):
 
     def strategy():
         algorithm = DiLoCo(sync_every=4, fragments=1, overlap_steps=0)
-        return pl.gm.GradientMailStrategy(mailbox=(tmp_path / "run").as_uri(), algorithm=algorithm, node="a")
+        return pl.gm.GradientMailStrategy(
+            mailbox=(tmp_path / "run").as_uri(), algorithm=algorithm, node="a", split_work=False
+        )
 
     class Break(pl.pl.Callback):
         def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
@@ -382,7 +386,9 @@ def test_role_syncer_is_refused(lightning, monkeypatch):
 
 def test_callbacks_receive_all_events(lightning, tmp_path):
     sinks = [JsonLines(tmp_path / "events.jsonl")]
-    strategy = lightning.gm.GradientMailStrategy(MemoryMailbox(), DiLoCo(sync_every=4, fragments=1), callbacks=sinks)
+    strategy = lightning.gm.GradientMailStrategy(
+        MemoryMailbox(), DiLoCo(sync_every=4, fragments=1), callbacks=sinks, split_work=False
+    )
     lightning.fit(lightning.Module(), strategy)
     kinds = [json.loads(line)["event"] for line in (tmp_path / "events.jsonl").read_text().splitlines()]
     assert {"RunCreated", "RoundCommitted", "FragmentAligned"} <= set(kinds) and kinds[-1] == "SessionSummary"

@@ -101,6 +101,7 @@ def torch_node(options: dict[str, Any], stop: Stop) -> tuple[Any, Callable[[], f
             min_nodes=options["min_nodes"],
             lease_timeout=LEASE_SECONDS,
             callbacks=(stop,),
+            split_work=False,
         )
         Trainer(model, args, train_dataset=data, callbacks=[callback, Ending()]).train()  # type: ignore[arg-type]  # a small model
         assert not any(name == "mlx" or name.startswith("mlx.") for name in sys.modules)

@@ -82,6 +82,17 @@ def train_node(out: Path, mailbox: str, *, refuse: bool = False) -> dict[str, An
     }
 
 
+def continue_run(out: Path, mailbox: str) -> dict[str, Any]:
+    """The parameters after a training that leaves ``split_work`` out."""
+    from gradientmail_mlx import train
+    from tests.mlx.nodes import Node, counting
+
+    mx.disable_compile()
+    node = Node(out, 8)
+    train(node.model, node.optimizer, counting(), args=node.args, mailbox=mailbox)
+    return {name: array.flatten().tolist() for name, array in node.tensors.items()}
+
+
 def main() -> None:
     """Do what ``kind`` asks for, and write the results."""
     options = json.loads(sys.argv[1])
@@ -92,6 +103,8 @@ def main() -> None:
         module.layers[1].set_dtype(mx.bfloat16)
         model = MlxModel(module)
         result = mirror(MlxProcesses(model, group), model)
+    elif options["kind"] == "stored":
+        result = continue_run(Path(options["out"]), options["mailboxes"][group.rank()])
     else:
         out = Path(options["out"])
         result = {"good": train_node(out, options["mailbox"]), "bad": train_node(out, options["mailbox"], refuse=True)}

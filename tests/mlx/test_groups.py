@@ -7,6 +7,9 @@ import pytest
 pytest.importorskip("mlx.core", reason="mlx has no wheel for this platform")
 pytest.importorskip("mlx_lm", reason="mlx-lm is not installed")
 
+from gradientmail_core import Session
+from gradientmail_core.session.admin.download import download_model
+from tests.mlx.nodes import tiny_llama
 from tests.mlx.ring import on_two_ranks
 
 
@@ -16,6 +19,13 @@ def ranks(tmp_path_factory):
     results = on_two_ranks(home, kind="train", mailbox=(home / "run").as_uri())
     assert list((home / "run" / "commits").rglob("*-0")), "rounds were committed"
     return results
+
+
+def test_both_ranks_follow_the_stored_run_that_the_first_sees(tmp_path):
+    Session(tiny_llama(), mailbox=tmp_path / "run", split_work=False, callbacks=()).join().close()
+    first, second = on_two_ranks(tmp_path, kind="stored", mailboxes=[str(tmp_path / "run"), str(tmp_path / "empty")])
+    stored = download_model(tmp_path / "run")
+    assert first == second and (stored.step, stored.job_steps) == (8, None)
 
 
 def test_two_ranks_train_as_one_node(ranks):

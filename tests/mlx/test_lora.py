@@ -28,7 +28,17 @@ def run(tmp_path):
 
 def test_command_saves_the_committed_adapter(base, tmp_path, capsys, caplog):
     out = tmp_path / "adapters"
-    settings = ["--mailbox", run(tmp_path), "--sync-every", "2", "--fragments", "2", "--node", "berlin"]
+    settings = [
+        "--mailbox",
+        run(tmp_path),
+        "--no-split-work",
+        "--sync-every",
+        "2",
+        "--fragments",
+        "2",
+        "--node",
+        "berlin",
+    ]
     before = stock.train
     code = lora.main([*settings, *command(base, out, "--train", "--overlap-steps", "0", "--test")])
     assert code == 0
@@ -83,7 +93,7 @@ def test_signal_publishes_the_last_steps(base, tmp_path, monkeypatch, number, co
         return 1
 
     monkeypatch.setattr(lora, "train", partial(train, tokens=count_and_interrupt))
-    settings = ["--mailbox", run(tmp_path), "--sync-every", "100", "--fragments", "1"]
+    settings = ["--mailbox", run(tmp_path), "--no-split-work", "--sync-every", "100", "--fragments", "1"]
     try:
         assert lora.main([*settings, *command(base, tmp_path / "adapters", "--train")]) == code
     except SystemExit as error:

@@ -61,7 +61,7 @@ def test_two_nodes_fine_tune_one_adapter(base, tmp_path):
     nodes = {}
     for number, name in enumerate(("a", "b")):
         rest = command(base, tmp_path / name, "--train", "--learning-rate", "1e-2", "--seed", str(number))
-        line = ["-m", "gradientmail_mlx.lora", "--node", name, *SETTINGS, *rest]
+        line = ["-m", "gradientmail_mlx.lora", "--node", name, "--no-split-work", *SETTINGS, *rest]
         nodes[name] = ForkedPython(
             line,
             env={**os.environ, **common},

@@ -51,7 +51,7 @@ def train_node(folder: Path, seed: int, reports: Any = None, **options: Any) -> 
     np.random.seed(7)
     train(
         node.model, node.optimizer, counting(), counting(8, start=3), args=node.args, iterate_batches=seen,
-        training_callback=reports, mailbox=(folder / "run").as_uri(), **{**settings, **options},
+        training_callback=reports, mailbox=(folder / "run").as_uri(), split_work=False, **{**settings, **options},
     )  # fmt: skip
     return node, seen
 

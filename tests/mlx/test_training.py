@@ -41,6 +41,7 @@ def test_adapter_file_contains_the_newest_commit(tmp_path, caplog):
         mailbox=mailbox,
         algorithm=QUICK,
         node="a",
+        split_work=False,
     )
     assert reports.train[-1]["gradientmail/merged_rounds"] >= 3
     assert "This machine trained alone" in caplog.text
@@ -68,7 +69,17 @@ def test_named_syncer_creates_the_run(source, tmp_path, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_SYNCER", "a" if source == "environment" else "b")
     options = {"syncer": "a"} if source == "argument" else {}
     node, url = Node(tmp_path), (tmp_path / "run").as_uri()
-    train(node.model, node.optimizer, counting(), args=node.args, mailbox=url, algorithm=QUICK, node="a", **options)
+    train(
+        node.model,
+        node.optimizer,
+        counting(),
+        args=node.args,
+        mailbox=url,
+        algorithm=QUICK,
+        node="a",
+        split_work=False,
+        **options,
+    )
     manifest = json.loads((tmp_path / "run" / "manifest.json").read_bytes())
     assert (manifest["create_guarantee"], set(manifest["aggregators"])) == ("none", {"a"})
 
@@ -105,11 +116,20 @@ def test_missing_mailbox_is_reported(tmp_path, monkeypatch):
 def test_different_model_is_refused_with_its_parameters(tmp_path):
     mailbox = gm.MemoryMailbox()
     node = Node(tmp_path, 2)
-    train(node.model, node.optimizer, counting(), args=node.args, mailbox=mailbox, algorithm=QUICK)
+    train(node.model, node.optimizer, counting(), args=node.args, mailbox=mailbox, algorithm=QUICK, split_work=False)
     node = Node(tmp_path, 2)
     node.model.layers[0].freeze()
     with pytest.raises(SchemaMismatch, match=r"model\.layers\.0"):
-        train(node.model, node.optimizer, counting(), args=node.args, mailbox=mailbox, algorithm=QUICK, node="b")
+        train(
+            node.model,
+            node.optimizer,
+            counting(),
+            args=node.args,
+            mailbox=mailbox,
+            algorithm=QUICK,
+            node="b",
+            split_work=False,
+        )
 
 
 def test_node_with_role_either_replaces_the_syncer(tmp_path):
@@ -124,7 +144,7 @@ def test_node_with_role_either_replaces_the_syncer(tmp_path):
         url = (tmp_path / "run").as_uri()
         train(
             node.model, node.optimizer, counting(), args=node.args, training_callback=Wait(),
-            mailbox=url, algorithm=SETTINGS, node="e", **options,
+            mailbox=url, algorithm=SETTINGS, node="e", split_work=False, **options,
         )  # fmt: skip
     assert election.elections[0] is True and election.aggregated_rounds >= 2
 
@@ -132,7 +152,7 @@ def test_node_with_role_either_replaces_the_syncer(tmp_path):
 def test_callbacks_receive_all_events(tmp_path, monkeypatch):
     node, sink = Node(tmp_path, model=Bigram()), JsonLines(tmp_path / "events.jsonl")
     options = {"args": node.args, "mailbox": gm.MemoryMailbox(), "algorithm": QUICK, "node": "a", "callbacks": [sink]}
-    train(node.model, node.optimizer, counting(), **options)
+    train(node.model, node.optimizer, counting(), split_work=False, **options)
     kinds = [json.loads(line)["event"] for line in (tmp_path / "events.jsonl").read_text().splitlines()]
     assert {"RunCreated", "RoundCommitted", "FragmentAligned"} <= set(kinds) and kinds[-1] == "SessionSummary"
     monkeypatch.setenv("GRADIENTMAIL_ROLE", "syncer")

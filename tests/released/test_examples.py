@@ -6,7 +6,7 @@ import pytest
 
 from scripts.store_runs import ROOT, check_out
 from tests.core.launcher.commands import finish, fork
-from tests.examples.test_examples import SEVERAL_PROCESSES, UNCHANGED, read_commits, run
+from tests.examples.test_examples import ENVIRONMENT, SEVERAL_PROCESSES, UNCHANGED, read_commits, run
 from tests.released.stored_runs import RELEASED
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
@@ -20,7 +20,8 @@ def list_examples(commit):
 
 
 @pytest.mark.parametrize(("commit", "name"), [each for commit in RELEASED for each in list_examples(commit)])
-def test_released_example_runs(commit, name, tmp_path):
+def test_released_example_runs(commit, name, tmp_path, monkeypatch):
+    monkeypatch.setitem(ENVIRONMENT, "GRADIENTMAIL_SPLIT_WORK", "0")  # the default for which they were written
     check_out(commit, tmp_path / "commit")
     example = tmp_path / "commit" / "examples" / name
     nodes = 2 if "min_nodes=2" in example.read_text(encoding="utf-8") else 1

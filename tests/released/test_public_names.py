@@ -77,7 +77,7 @@ def test_leave_run_within_merges_the_last_steps(tmp_path):
                 assert session.has_ended
                 self.trainer.should_stop = True
 
-    model, merged, strategy = Leaving(), BoringModel(), GradientMailStrategy(mailbox=tmp_path)
+    model, merged, strategy = Leaving(), BoringModel(), GradientMailStrategy(mailbox=tmp_path, split_work=False)
     lightning.Trainer(strategy=strategy, accelerator="cpu", max_steps=9, barebones=True).fit(model)
     gm.load_latest(merged, mailbox=tmp_path)
     assert model.global_step == 3 and merged.layer.weight.equal(model.layer.weight)

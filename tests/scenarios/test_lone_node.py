@@ -65,7 +65,7 @@ def train_lightning(steps: int, in_run: bool, folder: Path) -> float:
 
     module = lightning.Module(lambda parameters: torch.optim.AdamW(parameters, 1e-2), training_step=training_step)
     module.net = network
-    strategy = lightning.gm.GradientMailStrategy(folder / "run") if in_run else "auto"
+    strategy = lightning.gm.GradientMailStrategy(folder / "run", split_work=False) if in_run else "auto"
     lightning.pl.seed_everything(7, verbose=False)
     lightning.fit(module, strategy, DataLoader(data, batch_size=8, shuffle=True), max_steps=steps, max_epochs=-1)
     return measure_loss(module.net, data)
@@ -75,7 +75,7 @@ def train_trainer(steps: int, in_run: bool, folder: Path) -> float:
     from gradientmail_hf import GradientMailCallback
     from tests.hf.nodes import fit, rows
 
-    callbacks = [GradientMailCallback(folder / "run")] if in_run else []
+    callbacks = [GradientMailCallback(folder / "run", split_work=False)] if in_run else []
     trainer = fit(folder, callbacks, data=rows(64), max_steps=steps)
     batch = {name: torch.stack([row[name] for row in rows(64)]) for name in ("input_ids", "labels")}
     assert isinstance(trainer.model, nn.Module)
@@ -95,7 +95,7 @@ def train_mlx(steps: int, in_run: bool, folder: Path) -> float:
     mx.random.seed(7)
     node = Node(folder, iters=steps, model=Bigram())
     if in_run:
-        train(node.model, node.optimizer, counting(), None, args=node.args, mailbox=folder / "run")
+        train(node.model, node.optimizer, counting(), None, args=node.args, mailbox=folder / "run", split_work=False)
     else:
         stock.train(node.model, node.optimizer, counting(), None, args=node.args)
     return float(stock.evaluate(node.model, counting(), batch_size=4, num_batches=6, max_seq_length=16))

@@ -42,7 +42,9 @@ class LitModel(L.LightningModule):
 
 
 def train_in_lightning(model: torch.nn.Module, url: str) -> None:
-    strategy = GradientMailStrategy(mailbox=url, algorithm=SETTINGS, node="lightning", min_nodes=NODES)
+    strategy = GradientMailStrategy(
+        mailbox=url, algorithm=SETTINGS, node="lightning", min_nodes=NODES, split_work=False
+    )
     quiet: dict[str, Any] = QUIET
     trainer = L.Trainer(strategy=strategy, max_steps=STEPS, max_epochs=-1, **quiet)
     trainer.fit(LitModel(model), DataLoader(rows(), batch_size=4, shuffle=True))
@@ -61,7 +63,9 @@ def train_in_plain_loop(model: torch.nn.Module, url: str) -> None:
 
 
 def train_in_hf_trainer(model: torch.nn.Module, url: str, folder: Path, events: list[Event]) -> None:
-    callback = GradientMailCallback(url, SETTINGS, node="hf", min_nodes=NODES, callbacks=[events.append])
+    callback = GradientMailCallback(
+        url, SETTINGS, node="hf", min_nodes=NODES, callbacks=[events.append], split_work=False
+    )
     make_trainer(folder, callback, model, max_steps=STEPS).train()
 
 

@@ -70,7 +70,7 @@ def train_with_trainer(mailbox: str) -> None:
         tempfile.mkdtemp(), max_steps=STEPS, per_device_train_batch_size=BATCH, learning_rate=3e-3, save_strategy="no",
         logging_strategy="no", report_to=[], disable_tqdm=True, use_cpu=True,
     )  # fmt: skip
-    callback = GradientMailCallback(mailbox=mailbox)
+    callback = GradientMailCallback(mailbox=mailbox, split_work=False)
     Trainer(Regression(), arguments, train_dataset=Samples(), callbacks=[callback]).train()
 
 
@@ -97,8 +97,8 @@ def train_with_lightning(mailbox: str) -> None:
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     trainer = L.Trainer(
-        max_steps=STEPS, strategy=GradientMailStrategy(mailbox=mailbox), accelerator="cpu", logger=False,
-        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
+        max_steps=STEPS, strategy=GradientMailStrategy(mailbox=mailbox, split_work=False), accelerator="cpu",
+        logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
     trainer.fit(Regression(), DataLoader(TensorDataset(*make_data(8192, seed=1)), BATCH, shuffle=True))
 

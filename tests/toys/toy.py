@@ -20,7 +20,7 @@ class Toy:
     # The run
     has_run: bool = True  # otherwise the script has none of our lines
     is_compiled: bool = True  # then mlx-lm's batches are recorded only through our lines
-    split_work: bool = True
+    split_work: bool | None = True
     min_nodes: int = 1
     founders: Sequence[str] = ()  # the nodes that begin the job together, with this one
     lease: float = 120.0

@@ -1,6 +1,8 @@
 """Checks that a node's settings allow a job, and that its script has the same job as the run."""
 
+from collections.abc import Callable
 from dataclasses import replace
+from typing import Final
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
@@ -9,6 +11,9 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import ConfigurationError, MailboxUnsupported, RunMismatch
 from gradientmail_core.events import Event, FragmentAligned, WorkRepeated, suggest_url
 from gradientmail_core.protocol.job_records import Job
+
+STORED_MODE: Final = "The run in this mailbox has split_work=False, so each machine makes all steps."
+"""The notice for a machine that would share a job by default, and follows the stored run instead."""
 
 
 def check_split_work(host: Host, run: Run, role: Role) -> None:
@@ -22,12 +27,12 @@ def check_split_work(host: Host, run: Run, role: Role) -> None:
     if role != "syncer" and run.splits_work != host.splits_work:
         raise RunMismatch(
             f"split_work is {host.splits_work} here, and {run.splits_work} in the run at {url}.",
-            "Use the same value on every node. For a new run, use another mailbox.",
+            f"Pass split_work={run.splits_work}, like the run's other nodes. For a new run, use another mailbox.",
         )
     if run.splits_work and run.manifest.create_guarantee == "none":
         raise MailboxUnsupported(
             f"split_work needs a store with conditional writes, and {url} has none.",
-            "Use another store (check it with gradientmail doctor), or leave split_work out.",
+            "Use another store (check it with gradientmail doctor), or pass split_work=False.",
         )
 
 
@@ -51,27 +56,47 @@ def check_continues(run_job: Job, job: Job, url: str, *, is_trained: bool) -> No
         )
 
 
-def check_splitting(algorithm: DiLoCo | FactoredGossip, role: str, ranks: int | None = None) -> None:
-    """Raise :class:`ConfigurationError` for settings that contradict ``split_work``."""
+def find_obstacle(
+    algorithm: DiLoCo | FactoredGossip, role: str, syncer: str | None, ranks: int | None = None
+) -> ConfigurationError | None:
+    """Return the error for the first of these settings that a shared job can't have; None if it can have all."""
+    remedy = "Leave {} out, or pass split_work=False (--no-split-work for `gradientmail run`)."
     if not isinstance(algorithm, DiLoCo):
-        raise ConfigurationError(
-            "split_work needs commits that say which steps are done, and gossip has none.",
-            "Use DiLoCo, or leave split_work out. `gradientmail run --algorithm gossip` leaves it out.",
+        return ConfigurationError(
+            "split_work needs commits that say which steps are done, and gossip has none.", remedy.format("gossip")
         )
     for name, value in (("global_batch_size", algorithm.global_batch_size), ("ranks", ranks)):
         if value is not None:
-            raise ConfigurationError(
-                f"split_work and {name} both divide the data among the nodes.", f"Leave {name} out."
+            return ConfigurationError(
+                f"split_work and {name} both divide the data among the nodes.", remedy.format(name)
             )
     if role == "either":
-        raise ConfigurationError(
+        return ConfigurationError(
             "With role='either', a node may pause while the others wait for its share of the job.",
-            "With split_work, use role='both' or 'learner'.",
+            remedy.format("role"),
         )
+    if syncer is not None:
+        return ConfigurationError(
+            "split_work needs conditional writes, and a run with a syncer makes none.", remedy.format("syncer")
+        )
+    return None
+
+
+def choose_splitting(asked: bool | None, obstacle: ConfigurationError | None, tell: Callable[[str], None]) -> bool:
+    """Return whether the nodes share a job: as the user has ``asked``, or else whenever there is no ``obstacle``.
+
+    Raises the ``obstacle`` if the user has asked for a job. If it decides instead, ``tell`` gets the reason.
+    """
+    if obstacle is None or asked is False:
+        return asked is not False
+    if asked:
+        raise obstacle
+    tell(f"{obstacle.cause} So each machine makes all steps, as with split_work=False.")
+    return False
 
 
 class SplitWorkHint:
-    """Suggests ``split_work`` once, when several nodes turn out to train without dividing the work.
+    """Suggests ``split_work`` once to a ``Session`` that leaves it out, when several nodes repeat each other's work.
 
     Attributes:
         is_due: Whether the nodes may be repeating each other's work, and the user hasn't been told yet.

@@ -5,7 +5,6 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import MailboxUnsupported
 from gradientmail_core.mailbox import Mailbox, open_mailbox
@@ -30,11 +29,11 @@ class StoredRun:
 
     Attributes:
         has_older_seeds: Whether it is a shared job that must keep the seeding of the versions up to 0.8.0.
-        uses_gossip: Whether its algorithm is gossip.
+        has_separate_steps: Whether it was created without ``split_work``.
     """
 
     has_older_seeds: bool = False
-    uses_gossip: bool = False
+    has_separate_steps: bool = False
 
 
 def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: bool) -> StoredRun:
@@ -46,7 +45,7 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
         url: The mailbox.
         secret: The run's secret or its file, if any.
         encrypt: Whether the run is encrypted.
-        splits_work: Whether the machines share the steps, which needs a store with conditional writes.
+        splits_work: Whether a new run would share the steps, which needs a store with conditional writes.
 
     Raises:
         GradientMailError: If the store can't be written, or holds something that can't be joined.
@@ -62,7 +61,8 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
             host = make_host("launcher", store, clock, Timeouts(), [report], secret=secret, encrypt=encrypt)
             await mailbox.get(make_probe_key(), limit=1)
             run = await find_run(host)
-            if not await _has_conditional_writes(mailbox) and splits_work:
+            has_separate_steps = run is not None and not run.manifest.splits_work
+            if not await _has_conditional_writes(mailbox) and splits_work and not has_separate_steps:
                 raise MailboxUnsupported(
                     f"Sharing the work needs a store with conditional writes, and {store.url} has none.",
                     "Use another store, and check it with `gradientmail doctor URL`.",
@@ -71,9 +71,7 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
             await mailbox.close()
             clock.close()
 
-        if run is None:
-            return StoredRun()
-        return StoredRun(_has_older_seeds(run.manifest), run.manifest.algorithm.get("name") == GOSSIP)
+        return StoredRun(run is not None and _has_older_seeds(run.manifest), has_separate_steps)
 
     return asyncio.run(check())
 

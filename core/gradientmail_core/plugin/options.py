@@ -2,21 +2,23 @@
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast, get_args
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.job.checks import check_splitting
+from gradientmail_core.job.checks import STORED_MODE, choose_splitting, find_obstacle
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.plugin.stages import TrainerStages
-from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret
+from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret, is_on_host
 from gradientmail_core.script_hosts.host_starter import HostStarter
-from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox
+from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, is_project_mailbox
+from gradientmail_core.session.driver.early_agreement import EarlyAgreement
 from gradientmail_core.session.node_session import compare_protection
-from gradientmail_core.session.runtime.algorithm_dispatch import splits_by_default, with_budget
+from gradientmail_core.session.runtime.algorithm_dispatch import with_budget
 from gradientmail_core.session.runtime.argument_checks import check_numbers
 from gradientmail_core.session.runtime.environment_variables import (
+    SPLIT_WORK,
     algorithm_from_env,
     mailbox_from_env,
     resolve_role,
@@ -58,8 +60,9 @@ class TrainerOptions:
       script when the training begins, and share its job.
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
       (default: ``GRADIENTMAIL_MAILBOX`` in the environment, else with ``on`` the folder ``.gradientmail/run``).
-    * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; the same on every node
-      (default: ``GRADIENTMAIL_SPLIT_WORK``, else True with ``on``, else every node makes all the steps).
+    * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; with False, every node
+      makes all the steps. The same on every node (default: ``GRADIENTMAIL_SPLIT_WORK``, else True, unless the stored
+      run has False, or gossip, ``global_batch_size``, ``syncer`` or ``role="either"`` needs it).
     * ``algorithm``: how the models are merged, the same on every node (default: ``GRADIENTMAIL_ALGORITHM``, else that
       of the run, and ``DiLoCo()`` for a new one, with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
@@ -98,6 +101,9 @@ class TrainerOptions:
       events.
     """
 
+    _splits_by_default = False
+    """Whether ``split_work`` is True only because nothing has spoken against it so far."""
+
     # Not a constructor, because a strategy passes its other arguments on to Lightning's.
     def set_options(self, given: Mapping[str, Any] | None = None, **keywords: object) -> None:
         """Check the arguments of an integration, and store them as attributes. The environment fills in missing ones.
@@ -135,10 +141,9 @@ class TrainerOptions:
         self.fixed_name: str | None = choose_node_name(given["node"]) or read_variable(ENV_PREFIX + "NODE")
         self.syncer: str | None = given["syncer"] or read_variable(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(given["role"], os.environ)
-        by_default = splits_by_default(self.algorithm, has_hosts=has_hosts)
-        self.split_work = resolve_split_work(given["split_work"], os.environ, default=by_default)
-        if self.split_work:
-            check_splitting(self.algorithm, self.role)
+        wanted = resolve_split_work(given["split_work"], os.environ)
+        self.split_work = choose_splitting(wanted, find_obstacle(self.algorithm, self.role, self.syncer), _tell)
+        self._splits_by_default = self.split_work and wanted is None
 
         # The trainer's checkpoints, model and data.
         every = given["remote_checkpoint_every"]
@@ -158,6 +163,24 @@ class TrainerOptions:
     def _secret(self) -> str | os.PathLike[str] | None:
         """The run's secret, as text or as the path of a file, or None."""
         return self.run_connection.secret
+
+    def follow_stored_run(self, on_leader: Callable[[Callable[[], bool]], bool]) -> None:
+        """Turn ``split_work`` off if it is only the default, and the mailbox's run has it off. All processes call this.
+
+        The project's own mailbox decides nothing. A host doesn't look, because the user's computer tells it.
+
+        Args:
+            on_leader: Calls a function on the node's first process, and returns its result on all processes.
+        """
+        if not self._splits_by_default or is_on_host() or is_project_mailbox(self.mailbox):
+            return
+        connection = self.run_connection
+        if on_leader(EarlyAgreement(self.mailbox, connection.secret, encrypt=connection.encrypt).has_separate_steps):
+            self.split_work = False
+            self._splits_by_default = False
+            _tell(STORED_MODE)
+            if connection.hosts is not None:
+                connection.hosts.variables[SPLIT_WORK] = "0"
 
     def make_session(
         self, model: Model, node: str | None, checkpoint: Checkpointable | None, *, is_restorable: bool = True
@@ -225,6 +248,10 @@ class SessionOptions(TrainerOptions):
     def compare_protection(self, secret: str | os.PathLike[str] | None, *, encrypt: bool) -> dict[str, bool]:
         """Return, under the keys ``secret`` and ``encrypt``, whether the session lacks what that argument asks for."""
         return compare_protection(self._session, secret, encrypt=encrypt)
+
+
+def _tell(text: str) -> None:
+    logger.warning("GradientMail: %s", text)
 
 
 def check_data_options(*, tokens: object, max_batch_size: int | None, evaluate: str) -> None:

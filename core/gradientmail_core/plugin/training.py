@@ -46,7 +46,7 @@ _UNFROZEN = "unfrozen"
 _UNSHARED = "unshared"
 """The name under which a lone node notes that it has left the job, and trains on without ``split_work``."""
 _SHORT_EPOCH = "hook has ended an epoch early, but split_work must know the batches of each step in advance."
-_SHORT_EPOCH_REMEDY = "Shorten the loader instead, or train without split_work. Use another mailbox for that."
+_SHORT_EPOCH_REMEDY = "Shorten the loader instead, or pass split_work=False. Use another mailbox for that."
 STAGE_CHECK_STEPS = 25
 """Every this many steps, a node that joined late asks the run whether the others have unfrozen parameters.
 

@@ -60,6 +60,8 @@ class HostStarter:
 
     def __init__(self, on: HostsLike) -> None:
         self.hosts = parse_hosts_option(on)
+        self.variables: dict[str, str] = {}
+        """Settings that the hosts get, because they can't find them out themselves."""
         self._script: ScriptStart | None = None
         if LAUNCHED in os.environ:
             return
@@ -107,7 +109,7 @@ class HostStarter:
                 "Start your usual command with `gradientmail run --on HOST -- COMMAND` instead.",
             )
 
-        variables = {
+        variables = self.variables | {
             ENV_PREFIX + "MAILBOX": describe_mailbox(mailbox),
             ENV_PREFIX + "LEASE_TIMEOUT": f"{lease_timeout}s",
         }

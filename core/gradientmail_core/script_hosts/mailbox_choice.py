@@ -93,6 +93,11 @@ def describe_mailbox(mailbox: Location) -> str:
     return os.path.abspath(parse_file_url(address) if scheme else os.path.expanduser(address))
 
 
+def is_project_mailbox(mailbox: Location) -> bool:
+    """Return whether ``mailbox`` is the project's own, in which each start begins a new training."""
+    return describe_mailbox(mailbox) == _get_default_mailbox()
+
+
 def _is_named_by_script(given: object) -> bool:
     """Return whether a value is a mailbox that the script has chosen: a path, a URL or an object with a ``url``.
 

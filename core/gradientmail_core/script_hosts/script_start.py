@@ -80,7 +80,7 @@ def _find_own_command() -> list[str]:
         raise ConfigurationError(
             "on= sends your script to the hosts, but this code runs in a notebook, a console or `python -c`.",
             "Save it as a file, and start that with `python train.py`. Or leave out on=, and run the same code on "
-            "each machine with mailbox=URL and split_work=True.",
+            "each machine with mailbox=URL, and a Session also with split_work=True.",
         )
 
     if main.__spec__ is not None:

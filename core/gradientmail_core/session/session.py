@@ -30,7 +30,7 @@ from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, OtherAlgorithm, RunMismatch, SessionClosed
 from gradientmail_core.events import Callback, Event, SettingsAdopted
-from gradientmail_core.job.checks import SplitWorkHint, check_splitting
+from gradientmail_core.job.checks import SplitWorkHint, choose_splitting, find_obstacle
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
@@ -54,7 +54,6 @@ from gradientmail_core.session.outputs.script_outputs import ScriptOutputs, chec
 from gradientmail_core.session.runtime.algorithm_dispatch import (
     Algorithm,
     choose_algorithm,
-    splits_by_default,
     with_budget,
 )
 from gradientmail_core.session.runtime.argument_checks import check_numbers, length_of, parse_sample_count
@@ -273,10 +272,10 @@ class Session:
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
         open_checkpointer = partial(make_checkpointer, remote_checkpoint, remote_checkpoint_every, node)
         open_checkpointer()  # checks these arguments
-        by_default = splits_by_default(algorithm, has_hosts=on is not None)
-        split_work = resolve_split_work(split_work, os.environ, default=by_default)
-        if split_work:
-            check_splitting(algorithm, role, ranks)
+        asked = resolve_split_work(split_work, os.environ)
+        obstacle = find_obstacle(algorithm, role, syncer, ranks)
+        is_off_by_default = asked is None and on is None  # a job needs a loop that calls split()
+        split_work = not is_off_by_default and choose_splitting(asked, obstacle, _tell)
         arguments = {
             "split_work": split_work,
             "node": node,
@@ -337,7 +336,7 @@ class Session:
         for sentence in find_overridden_run(list_user_variables(), mailbox, secret):
             logger.warning("%s", sentence)
             report(warning=sentence)
-        self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
+        self._hint = SplitWorkHint(is_due=is_off_by_default and obstacle is None)
 
     def _make_parts(self) -> None:
         """Create the mailbox, the engine and the other parts that serve one run, in a state that isn't joined.

@@ -13,7 +13,7 @@ import gradientmail_core as gm
 
 TRAINER = sys.argv[1]
 OPTIONS = {name: json.loads(value) for name, value in (word.split("=") for word in sys.argv[2:] if "=" in word)}
-ON = {"on": gm.Hosts("gpu-2", python=sys.prefix), "min_nodes": 2}
+ON = {"on": gm.Hosts("gpu-2", python=sys.prefix), "min_nodes": 2} | OPTIONS.get("run", {})
 ROWS = [[first, 1, 2, 3, 4, 5] for first in random.sample(range(1, 128), 48)]
 
 

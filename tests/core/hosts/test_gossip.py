@@ -24,7 +24,7 @@ WITH_ON = "on=gm.Hosts('far', python=sys.prefix), algorithm=gm.FactoredGossip(sy
 
 
 def check(output, lab):
-    assert "Each machine makes all of them" in output and "2 machines took part" in output
+    assert "each machine makes all steps" in output and "2 machines took part" in output
     assert "far: finished, and has trained 30 steps" in output and "trained alone" not in output
     assert not lab.find_leftovers()
 

@@ -7,6 +7,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from gradientmail_core import Session
+from gradientmail_core.session.admin.download import download_model
+
 pytestmark = pytest.mark.slow
 
 MODULE = """
@@ -83,6 +86,17 @@ def test_one_line_shares_the_job(lab, user, trainer):
     if trainer == "mlx":
         pytest.importorskip("mlx_lm")
     train(lab, user, "python", "train.py", trainer)
+
+
+def test_host_follows_the_stored_run_with_separate_steps(lab, user):
+    import transformers
+
+    model = transformers.AutoModelForCausalLM.from_pretrained(user.project / "model")
+    Session(model, mailbox=user.project / "runs/1", split_work=False, callbacks=()).join().close()
+    output = user.start("python", "train.py", "hf", 'run={"mailbox": "runs/1"}', ACCELERATE_USE_CPU="true").finish()
+
+    assert "has split_work=False" in output and "2 machines took part" in output and "gpu-2: finished" in output
+    assert download_model(user.project / "runs/1").job_steps is None and not lab.find_leftovers()
 
 
 @pytest.mark.soak

@@ -27,7 +27,8 @@ def test_no_other_job_does(job):
         ({"algorithm": FactoredGossip()}, "gossip has none"),
         ({"algorithm": DiLoCo(global_batch_size=8)}, "Leave global_batch_size out"),
         ({"ranks": 2}, "Leave ranks out"),
-        ({"role": "either"}, "use role='both' or 'learner'"),
+        ({"role": "either"}, "Leave role out"),
+        ({"syncer": "a"}, "Leave syncer out"),
         ({"split_work": "no"}, "Use True or False"),
     ],
 )
@@ -40,3 +41,8 @@ def test_nodes_that_repeat_each_other_are_told_once(tmp_path):
     for _, _, events in train_two(tmp_path):
         [hint] = [event for event in events if isinstance(event, WorkRepeated)]
         assert "split_work=True" in str(hint)
+
+
+def test_nodes_that_ask_for_separate_steps_get_no_hint(tmp_path):
+    for _, _, events in train_two(tmp_path, split_work=False):
+        assert not any(isinstance(event, WorkRepeated) for event in events)

@@ -9,7 +9,7 @@ from gradientmail_core.tools.cli import run as command
 from gradientmail_core.tools.cli.main import run_command
 from gradientmail_core.tools.sim.node import ToyModel
 
-NOTICE = "Each machine makes all of them"
+NOTICE = "each machine makes all steps"
 
 
 @pytest.fixture
@@ -19,8 +19,8 @@ def run(monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(command, "become", lambda program, words, environment: environments.append(environment))
 
-    def run(*flags):
-        run_command(["run", "./run", *flags, "--", "python", "train.py"])
+    def run(*flags, mailbox="./run"):
+        run_command(["run", mailbox, *flags, "--", "python", "train.py"])
         return select_settings(environments.pop()), capsys.readouterr().err
 
     return run
@@ -52,6 +52,31 @@ def test_machine_without_the_flag_follows_a_gossip_run(run, tmp_path):
     gm.Session(ToyModel(), mailbox=tmp_path / "run", algorithm=gm.FactoredGossip(), callbacks=()).join().close()
     variables, output = run()
     assert variables["GRADIENTMAIL_SPLIT_WORK"] == "0" and NOTICE in output
+
+
+@pytest.mark.parametrize(("name", "value"), [("GLOBAL_BATCH_SIZE", "64"), ("SYNCER", "a"), ("ROLE", "either")])
+def test_setting_that_rules_out_a_job_chooses_separate_steps(run, name, value, monkeypatch):
+    monkeypatch.setenv(f"GRADIENTMAIL_{name}", value)
+    variables, output = run()
+    assert variables["GRADIENTMAIL_SPLIT_WORK"] == "0" and NOTICE in output
+    with pytest.raises(gm.ConfigurationError, match="--no-split-work"):
+        run("--split-work")
+
+
+@pytest.mark.parametrize(
+    ("mailbox", "stored", "flags", "split_work"),
+    [
+        ("./run", False, [], "0"),
+        ("./run", True, [], "1"),
+        ("./run", False, ["--split-work"], "1"),
+        (".gradientmail/run", False, [], "1"),
+    ],
+)
+def test_stored_run_keeps_its_mode_outside_the_projects_mailbox(run, tmp_path, mailbox, stored, flags, split_work):
+    gm.Session(ToyModel(), mailbox=tmp_path / mailbox, split_work=stored, callbacks=()).join().abort()
+    variables, output = run(*flags, mailbox=mailbox)
+    assert variables["GRADIENTMAIL_SPLIT_WORK"] == split_work
+    assert (NOTICE in output) == (split_work == "0")
 
 
 @pytest.mark.parametrize(

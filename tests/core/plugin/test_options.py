@@ -5,9 +5,10 @@ from collections import defaultdict
 import pytest
 import torch
 
-from gradientmail_core import ConfigurationError
+from gradientmail_core import ConfigurationError, Session
 from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.plugin.options import TrainerOptions, check_data_options
+from gradientmail_core.script_hosts import script_start
 
 
 def make_options(**given):
@@ -41,3 +42,12 @@ def test_session_is_that_of_the_current_stage(tmp_path):
 def test_wrong_data_option_is_named(name, value):
     with pytest.raises(ConfigurationError, match=f"{name} is {value!r}"):
         check_data_options(**{"tokens": None, "max_batch_size": None, "evaluate": "local", name: value})
+
+
+@pytest.mark.parametrize(("name", "split_work"), [("run", False), (".gradientmail/run", True)])
+def test_stored_run_decides_outside_the_projects_mailbox(tmp_path, monkeypatch, name, split_work):
+    monkeypatch.setattr(script_start, "_FOLDER", str(tmp_path))
+    Session(torch.nn.Linear(1, 1), mailbox=tmp_path / name, split_work=False, callbacks=()).join().close()
+    options = make_options(mailbox=tmp_path / name)
+    options.follow_stored_run(lambda work: work())
+    assert options.split_work is split_work

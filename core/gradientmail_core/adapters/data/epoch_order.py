@@ -135,5 +135,5 @@ def to_json(index: object) -> Json:
         return index
     raise ConfigurationError(
         f"The sampler yields a {type(index).__name__}, which can't be sent to the other nodes.",
-        "With split_work, use numbers, texts or tuples of them as indices.",
+        "Use numbers, texts or tuples of them as indices, or pass split_work=False.",
     )

@@ -145,6 +145,6 @@ class GroupMember:
             raise ConfigurationError(
                 f"Train loader {self._number} has a length of {self.length:,}, but its sampler has another number of "
                 f"batches in epoch {epoch}.",
-                "With several loaders, use samplers that have as many batches as their length says.",
+                "Use samplers with as many batches as their length says, or pass split_work=False.",
             )
         return orders

@@ -124,7 +124,7 @@ def refuse_queue(loader: object) -> None:
     if isinstance(getattr(loader, "dataset", None), SharedQueueDataset):
         raise ConfigurationError(
             "A SharedQueueDataset and split_work both divide the data among the nodes.",
-            "With split_work, use the dataset itself.",
+            "Use the dataset itself, or pass split_work=False.",
         )
 
 
@@ -526,7 +526,8 @@ class LoaderSource(BatchSource):
         order = draw_order(sampler, needed + 1 if self._reads_ahead else needed)
         if not order:
             raise ConfigurationError(
-                f"The sampler has no batch in epoch {epoch}.", "Use one that can be read again, and not a generator."
+                f"The sampler has no batch in epoch {epoch}.",
+                "Use one that can be read again, and not a generator. Or pass split_work=False.",
             )
 
         has_more = len(order) >= batches + (1 if own == first else first.processes)

@@ -26,7 +26,7 @@ logger = logging.getLogger("gradientmail")
 
 COUNT_SECONDS: Final = 600.0
 """How long counting may take. Nothing else tells an endless stream from a long one."""
-_REMEDY: Final = "Set max_steps instead of max_epochs, or give the batches of an epoch as limit_train_batches."
+_REMEDY: Final = "Set max_steps instead of max_epochs, give an epoch's limit_train_batches, or pass split_work=False."
 
 
 def count_batches(loader: Iterable[object], limit: int | None) -> int:

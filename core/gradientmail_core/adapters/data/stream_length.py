@@ -64,5 +64,5 @@ def _make_length_error(actual: str, length: int, epoch: int) -> ConfigurationErr
     """Return the error for an ``epoch`` that has ``actual`` batches instead of the planned ``length``."""
     return ConfigurationError(
         f"The job's epochs have {length:,} batches, but the data has {actual} in epoch {epoch}.",
-        "Set limit_train_batches to a number that every epoch reaches, and use another mailbox.",
+        "Set limit_train_batches to a number that every epoch reaches, or pass split_work=False. Use another mailbox.",
     )

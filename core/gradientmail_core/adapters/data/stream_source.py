@@ -271,7 +271,7 @@ class StreamSource(BatchSource):
         except StopIteration:
             raise ConfigurationError(
                 f"Pass {number + 1} over the data has no batch, but the job has more steps.",
-                "Use data that can be read again, such as a DataLoader and not a generator, or train fewer steps.",
+                "Use data that can be read again, and not a generator. Or train fewer steps, or pass split_work=False.",
             ) from None
         if self._compares_batches:
             self._compare_first(first_batch, number, job)

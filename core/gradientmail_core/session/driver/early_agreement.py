@@ -67,6 +67,11 @@ class EarlyAgreement:
         except (ValueError, RecursionError):
             return None
 
+    def has_separate_steps(self) -> bool:
+        """Return whether the mailbox holds a run that was created without ``split_work``."""
+        run = self._ask(find_run)
+        return run is not None and not run.manifest.splits_work
+
     def withdraw(self) -> None:
         """Delete this machine's proposals from the mailbox. Call it if the run has refused the machine."""
         while self._won_names and not self._has_failed:

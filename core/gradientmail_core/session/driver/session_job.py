@@ -100,7 +100,7 @@ class SessionJob:
     ) -> None:
         engine = parts.engine
         learner = joined.learner
-        assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
+        assert isinstance(engine, Node) and isinstance(learner, Learner), "find_obstacle allows only DiLoCo"
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         adapter = getattr(parts.model, "mirrored", parts.model)
         self._worker = worker

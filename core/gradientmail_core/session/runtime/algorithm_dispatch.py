@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
@@ -26,22 +26,6 @@ from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import Schema
 
 Algorithm: TypeAlias = DiLoCo | FactoredGossip
-
-GOSSIP_NOTICE: Final = (
-    "Gossip can't share the steps. Each machine makes all of them, so the training won't finish sooner. To share "
-    "them, start a new run with the default algorithm."
-)
-
-
-def splits_by_default(algorithm: Algorithm, *, has_hosts: bool) -> bool:
-    """Return the default of ``split_work``: True if the script starts other machines (``on=``) and doesn't use gossip.
-
-    Logs a warning if only gossip prevents it.
-    """
-    is_gossip = isinstance(algorithm, FactoredGossip)
-    if has_hosts and is_gossip:
-        logger.warning("GradientMail: %s", GOSSIP_NOTICE)
-    return has_hosts and not is_gossip
 
 
 def choose_algorithm(algorithm: Algorithm, schema: Schema) -> Algorithm:

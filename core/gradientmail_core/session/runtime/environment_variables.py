@@ -74,6 +74,7 @@ SHARED_VARIABLES: Final = tuple(
 )
 """The variables that a further machine of the run should set to the same values as this one."""
 ALGORITHM: Final = "GRADIENTMAIL_ALGORITHM"
+SPLIT_WORK: Final = "GRADIENTMAIL_SPLIT_WORK"
 CONTINUE_PREVIOUS: Final = "GRADIENTMAIL_CONTINUE_PREVIOUS"
 
 
@@ -105,8 +106,8 @@ def resolve_min_nodes(min_nodes: int, environment: Mapping[str, str]) -> int:
     return parse_count(text, name) if text and min_nodes == DEFAULT_MIN_NODES else min_nodes
 
 
-def resolve_split_work(split_work: bool | None, environment: Mapping[str, str], *, default: bool = False) -> bool:
-    """Return whether the nodes share one job: ``split_work``, or the value in the environment, or the ``default``.
+def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) -> bool | None:
+    """Return whether the user asks for a shared job: ``split_work``, or its variable; None if neither is set.
 
     Raises :class:`ConfigurationError` for values that are neither true nor false.
     """
@@ -114,8 +115,7 @@ def resolve_split_work(split_work: bool | None, environment: Mapping[str, str], 
         return split_work
     if split_work is not None:
         raise ConfigurationError(f"split_work is {split_work!r}.", "Use True or False.")
-    name = ENV_PREFIX + "SPLIT_WORK"
-    return read_switch(name, environment) if read_variable(name, environment) else default
+    return read_switch(SPLIT_WORK, environment) if read_variable(SPLIT_WORK, environment) else None
 
 
 def read_switch(name: str, environment: Mapping[str, str]) -> bool:
@@ -312,7 +312,7 @@ def _follows_variable(variable: str, text: str, setting: str, used: object) -> b
             return used == clean_text(text)
     try:
         if setting == "split_work":
-            return used == resolve_split_work(None, {variable: text})
+            return resolve_split_work(None, {variable: text}) in (used, None)
         if setting in ("remote_checkpoint_every", "min_nodes"):
             return used == parse_variable(variable, text)
         return bool(used == getattr(algorithm_from_env({variable: text}), setting))

@@ -124,7 +124,7 @@ class NodePlan:
         if self.splits_work:
             raise RunMismatch(
                 "The run uses gossip, which can't share the steps, and this machine has started with split_work.",
-                "If the script sets split_work, leave that out. Under `gradientmail run`, start the command again.",
+                "Pass split_work=False (--no-split-work for `gradientmail run`).",
             )
         return replace(self, algorithm=gossip)
 

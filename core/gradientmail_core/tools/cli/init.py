@@ -31,20 +31,17 @@ CHANGES: Final[Mapping[Trainer, str]] = {
 +from gradientmail_lightning import GradientMailStrategy
 
 -trainer = Trainer(max_steps=10_000)
-+trainer = Trainer(max_steps=10_000, strategy=GradientMailStrategy(split_work=True))
++trainer = Trainer(max_steps=10_000, strategy=GradientMailStrategy())
 """,
     "huggingface": """\
 +from gradientmail_hf import GradientMailCallback
 
 -trainer = Trainer(model, args, train_dataset=data)
-+trainer = Trainer(model, args, train_dataset=data, callbacks=[GradientMailCallback(split_work=True)])
++trainer = Trainer(model, args, train_dataset=data, callbacks=[GradientMailCallback()])
 """,
     "mlx": """\
 -from mlx_lm.tuner.trainer import train
 +from gradientmail_mlx import train
-
--train(model, optimizer, data, args=args)
-+train(model, optimizer, data, args=args, split_work=True)
 """,
     "loop": TORCH_LOOP,
 }

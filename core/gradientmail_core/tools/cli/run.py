@@ -8,29 +8,30 @@ from typing import Annotated, Final, Literal
 
 from cyclopts import Parameter
 
+from gradientmail_core.algorithms.choices import find_algorithm
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.hosts.files.project import check_project
 from gradientmail_core.hosts.options.host_request import HostRequest
 from gradientmail_core.hosts.options.project_options import add_project_options, read_project_hosts
 from gradientmail_core.hosts.options.settings import MachineSettings, Settings, parse_hosts, split_list
 from gradientmail_core.hosts.options.variables import parse_env_options
-from gradientmail_core.job.checks import check_splitting
+from gradientmail_core.job.checks import STORED_MODE, choose_splitting, find_obstacle
 from gradientmail_core.launcher.next_machine import check_filled_in, describe_next_machine
 from gradientmail_core.launcher.process import WITHOUT_ENVIRONMENT, become, find_program
-from gradientmail_core.launcher.sharing import choose_sharing
 from gradientmail_core.launcher.startup.gradientmail_hooks import OLDER_SEEDS
 from gradientmail_core.launcher.store_check import check_store
 from gradientmail_core.mailbox.urls import clean_address, find_profile_variables, find_scheme, warn_of_bucket_name
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.node_names import check_node_id
-from gradientmail_core.session.runtime.algorithm_dispatch import GOSSIP_NOTICE
 from gradientmail_core.session.runtime.environment_variables import (
     CONTINUE_PREVIOUS,
+    SPLIT_WORK,
     algorithm_from_env,
     read_switch,
     resolve_lease_timeout,
     resolve_min_nodes,
     resolve_role,
+    resolve_split_work,
 )
 from gradientmail_core.session.runtime.signals.sigterm import read_grace
 from gradientmail_core.tools.cli.shared_options import ONLY_CHOICES, Positive
@@ -120,11 +121,12 @@ def share_command(
         grace: Time between SIGTERM and the end of the process. By default 25s.
         secret: A file with the run's secret, or an invitation. Objects that were written without it are ignored.
         encrypt: Also encrypt everything in the mailbox. Needs a secret.
-        split_work: By default the machines share the steps. With --no-split-work, each makes all of them.
+        split_work: With --no-split-work, each machine makes all steps. By default they share them, unless the stored
+            run doesn't, or another flag rules that out.
         own_order: With --no-own-order, each machine may have its own data, and samples aren't compared.
         follow_run: With --no-split-work and --no-follow-run, a late machine counts its steps from 0.
         buffers: Which buffers a trainer merges. By default the statistics of BatchNorm and similar layers.
-        syncer: With --no-split-work, the only node that merges, for stores without conditional writes.
+        syncer: The only node that merges, for stores without conditional writes. Each machine then makes all steps.
         lease_timeout: Time without a sign of life after which a machine counts as crashed.
     """
     words = shlex.split(command)
@@ -162,8 +164,9 @@ def share_command(
         secret = os.environ.get(ENV_PREFIX + "SECRET")
     if secret and os.path.isfile(secret):
         secret = os.path.abspath(secret)
-    sharing = choose_sharing(split_work, algorithm, os.environ)
-    split_work = sharing.splits_work
+    if algorithm is not None:
+        find_algorithm(algorithm)  # as a variable, an empty name would count as none
+    split_work = resolve_split_work(split_work, os.environ)
     encrypt = encrypt or read_switch(ENV_PREFIX + "ENCRYPT", os.environ)
     # The command line for a further machine repeats these.
     shared_settings = {
@@ -183,7 +186,6 @@ def share_command(
         "role": role,
         "grace": grace,
         "secret": secret,
-        "split_work": int(split_work),
         "encrypt": 1 if encrypt else None,
         "own_order": own_order,
         "follow_run": follow_run,
@@ -194,7 +196,13 @@ def share_command(
     }
 
     # Check the settings, the project and the store before the command starts.
-    _check_settings(environment, splits_work=split_work)
+    _check_settings(environment)
+    obstacle = find_obstacle(
+        algorithm_from_env(environment),
+        resolve_role(None, environment),
+        read_variable(ENV_PREFIX + "SYNCER", environment),
+    )
+    splits_work = choose_splitting(split_work, obstacle, _print_notice)
     if find_scheme(mailbox) == "hf" and not encrypt:
         _print_notice(PUBLIC_BUCKET)
     launch_settings = Settings(
@@ -202,14 +210,16 @@ def share_command(
     )
     if hosts:
         check_project(launch_settings)
-    stored = check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=split_work)
+    stored = check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=splits_work)
 
     # Adapt to the stored run. launch_settings holds the same dictionary, so it sees these changes.
     if stored.has_older_seeds:
         environment[OLDER_SEEDS] = "1"
-    if sharing.follows_gossip(stored):
-        environment[ENV_PREFIX + "SPLIT_WORK"] = "0"
-        _print_notice(GOSSIP_NOTICE)
+    is_projects = mailbox == os.path.abspath(DEFAULT_MAILBOX)  # there, each start begins a new training
+    if split_work is None and splits_work and stored.has_separate_steps and not is_projects:
+        splits_work = False
+        _print_notice(STORED_MODE)
+    environment[SPLIT_WORK] = str(int(splits_work))
     if hosts or each_gpu:
         return _supervise(launch_settings)
 
@@ -218,7 +228,7 @@ def share_command(
     flags = [word for name, value in repeated.items() for word in (f"--{name.replace('_', '-')}", value)]
     if encrypt:
         flags.append("--encrypt")
-    if not split_work and sharing.is_named:
+    if split_work is False:
         flags.append("--no-split-work")
     other_variables = {
         name: value for name, value in environment.items() if name.removeprefix(ENV_PREFIX).lower() not in repeated
@@ -290,15 +300,11 @@ def resolve_url(url: str | None, default: str | None = None) -> str:
     return os.path.abspath(os.path.expanduser(address))
 
 
-def _check_settings(environment: Mapping[str, str], *, splits_work: bool) -> None:
+def _check_settings(environment: Mapping[str, str]) -> None:
     """Validate the ``GRADIENTMAIL_*`` settings in ``environment``, and raise the first error.
 
     The trainer would raise the same errors, but only after it has loaded the model.
     """
-    algorithm = algorithm_from_env(environment)
-    role = resolve_role(None, environment)
-    if splits_work:
-        check_splitting(algorithm, role)
     if node := read_variable(ENV_PREFIX + "NODE", environment):
         check_node_id(node)
     read_grace(environment)

@@ -306,4 +306,4 @@ def make_code(request: PlanRequest) -> str:
     """Return example code for the planned run: the Lightning strategy with its mailbox and its budget."""
     url = request.url or EXAMPLE_URLS[request.prices.with_provider(0.0, 0.0)]
     budget = f', max_cost="{request.max_cost:g}/day"' if request.max_cost is not None else ""
-    return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}, split_work=True{budget})"
+    return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}{budget})"

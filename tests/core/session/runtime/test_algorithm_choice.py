@@ -180,7 +180,7 @@ def test_plugin_begins_its_next_stage_with_the_algorithm_that_it_has_taken(tmp_p
     from gradientmail_hf import GradientMailCallback
 
     first, _ = train(tmp_path, algorithm=ALGORITHMS[name]())
-    options, model = GradientMailCallback(tmp_path), ToyModel()
+    options, model = GradientMailCallback(tmp_path, split_work=False), ToyModel()
     node = NodeSession(SingleProcess(model), lambda model: options.make_session(model, "b", None))
     node.join()
     options.stages.adopted_algorithm = node.find_adopted_algorithm(options.algorithm)

@@ -25,7 +25,7 @@ def test_three_answers_give_script_and_launch_file(
     answer(monkeypatch, "9", "2", url, "x", "4")  # an answer that means nothing is asked for again
     assert run_command(["init"]) == 0
     output = capsys.readouterr().out
-    assert "Result: suitable" in output and "callbacks=[GradientMailCallback(split_work=True)]" in output
+    assert "Result: suitable" in output and "callbacks=[GradientMailCallback()]" in output
     assert f"GRADIENTMAIL_MAILBOX={url} sbatch slurm.sh" in output and "my-bucket" not in output
 
 

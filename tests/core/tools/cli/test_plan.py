@@ -26,7 +26,7 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     price = re.search(r"the training costs \$1\.11 on one, and \$([\d.]+) on 2", output)
     assert price is not None and 1.11 < float(price[1]) < 2
     assert "2 machines are worth about 2.0" in output and "Each machine costs $" in output
-    assert 'GradientMailStrategy(mailbox="s3://my-bucket/run-1", split_work=True)' in output
+    assert 'GradientMailStrategy(mailbox="s3://my-bucket/run-1")' in output
     assert picture.read_bytes()[:4] == b"\x89PNG"
     plan = json.loads(file.read_text())
     assert plan["recommended"]["useful_share"] > 0.95 and plan["recommended"]["egress_dollars_per_node_day"] > 0
