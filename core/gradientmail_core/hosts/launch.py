@@ -177,7 +177,7 @@ class Launch:
 
     def _advise_resuming(self) -> str:
         """Return the words that say how to continue this start's training."""
-        if not resolve_split_work(None, self._settings.variables, default=True):
+        if resolve_split_work(None, self._settings.variables) is False:
             return "run the same command again"
         return f"start again with {name_switch(RESUME, has_flags=self._settings.script is None)}"
 

@@ -6,5 +6,3 @@ Read ``training_choice.py`` first: it has the rule. ``same_training.py`` says wh
 ``progress.py`` how a stored one has ended. ``run_finder.py`` records the choice, ``run_entry.py`` finds the chosen
 training's run, and ``route.py`` leads a session there.
 """
-
-from gradientmail_core.utils.loaded_files import read_as_loaded as read_as_loaded
