@@ -310,10 +310,10 @@ def test_loop_without_the_lines_overwrites_nothing_in_the_epochs_that_are_over(t
 
     files = Machine(tmp_path, leaves_at=9).run(loop).read_files()
     late = Machine(tmp_path).run(loop)
-    del files["best.pt"]
+    files[".best.pt.earlier"] = files.pop("best.pt")
 
     assert files.items() <= late.read_files().items()
-    assert len(late.read_files()) == 4 * 4 + 1
+    assert len(late.read_files()) == 4 * 4 + 2
     assert late.best == pytest.approx(-16, rel=0.01)
 
 
@@ -504,6 +504,20 @@ def test_machine_with_its_own_checkpoint_passes_the_best_model_on(tmp_path, ever
     late = Machine(tmp_path, "b", start_step=0).run(loop)
 
     assert late.best == resumed.best == -2 * EPOCH
+
+
+@pytest.mark.parametrize("every", [None, EPOCH])
+def test_loop_that_names_no_score_loses_no_best_model(tmp_path, every):
+    def loop(machine):
+        loader = machine.session.split("abcd", epochs=4, every=every)
+        for _ in loader.epochs():
+            for _ in loader:
+                machine.step(loader)
+            machine.save("best.pt")
+
+    files = Machine(tmp_path, leaves_at=9).run(loop).read_files()
+
+    assert Machine(tmp_path).run(loop).read_files()[".best.pt.earlier"] == files["best.pt"]
 
 
 def test_loop_over_the_unshared_data_is_stopped_in_its_first_step(tmp_path):

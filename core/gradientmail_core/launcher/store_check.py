@@ -20,7 +20,8 @@ from gradientmail_core.utils.clock import SystemClock
 CONNECT_SECONDS: Final = 10.0
 """The check waits less for the store than a node does: nothing is lost yet, and the usual cause is a typing error."""
 SEEDS_FORMAT: Final = 11
-"""The first format whose jobs get the current seeds. Earlier jobs have other splits if the script sets no seed."""
+SEPARATE_SEEDS_FORMAT: Final = 13
+"""The first formats whose jobs, and whose other runs, get the current seeds. Earlier ones split otherwise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +29,7 @@ class StoredRun:
     """The facts that the launcher needs about the run that a mailbox holds. Without a run, both are False.
 
     Attributes:
-        has_older_seeds: Whether it is a shared job that must keep the seeding of the versions up to 0.8.0.
+        has_older_seeds: Whether it must keep the seeding of the versions up to 0.8.0.
         has_separate_steps: Whether it was created without ``split_work``.
     """
 
@@ -77,8 +78,8 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
 
 
 def _has_older_seeds(manifest: Manifest) -> bool:
-    """Return whether a run is a shared job that began in a format from before the current seeding scheme."""
-    return manifest.splits_work and (manifest.origin or manifest).format < SEEDS_FORMAT
+    """Return whether a run began in a format from before the current seeding scheme."""
+    return (manifest.origin or manifest).format < (SEEDS_FORMAT if manifest.splits_work else SEPARATE_SEEDS_FORMAT)
 
 
 async def _has_conditional_writes(mailbox: Mailbox) -> bool:

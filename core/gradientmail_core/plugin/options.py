@@ -139,8 +139,6 @@ class TrainerOptions:
             shorten_interrupts()  # as under `gradientmail run`, also while the script has no session
         mailbox = choose_mailbox(given["mailbox"], has_hosts=has_hosts)
         self.mailbox: str | os.PathLike[str] | Mailbox = mailbox or mailbox_from_env(os.environ)
-        if has_hosts:
-            begin_script_start(self.mailbox)
         self.algorithm = with_budget(given["algorithm"] or algorithm_from_env(os.environ), given["max_cost"])
         self.fixed_name: str | None = choose_node_name(given["node"]) or read_variable(ENV_PREFIX + "NODE")
         self.syncer: str | None = given["syncer"] or read_variable(ENV_PREFIX + "SYNCER")
@@ -148,6 +146,8 @@ class TrainerOptions:
         wanted = resolve_split_work(given["split_work"], os.environ)
         self.split_work = choose_splitting(wanted, find_obstacle(self.algorithm, self.role, self.syncer), _tell)
         self._splits_by_default = self.split_work and wanted is None
+        if has_hosts:
+            begin_script_start(self.mailbox, splits_work=self.split_work)
 
         # The trainer's checkpoints, model and data.
         every = given["remote_checkpoint_every"]

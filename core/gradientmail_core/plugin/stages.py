@@ -16,7 +16,6 @@ from gradientmail_core.session.trainings.earlier_trainings import (
     TRAININGS,
     EarlierTraining,
     Recipe,
-    Succession,
     name_mailbox,
 )
 from gradientmail_core.session.trainings.stage import EXTENDING, STARTING_OVER, Stage
@@ -48,8 +47,7 @@ class TrainerStages:
         """Whether the trainer counts steps again that it has made in this run. Then it doesn't follow the run."""
         self.is_further = False
         """Whether this process has trained in the run before."""
-        self.succession: Succession | None = None
-        """How this training relates to the last one that this process has ended at the mailbox; None without one."""
+        self._follows_training = False
         self.adopted_algorithm: Algorithm | None = None
         """The algorithm taken from the last run, if the script names none. This node may create the next stage."""
         self.is_unshared = False
@@ -95,41 +93,27 @@ class TrainerStages:
             return None
         earlier, has_same_callback = self._recall_last_training(self._key)
         self._recipe = recipe
-        self.succession = None
+        self._follows_training = earlier.has_ended
         self.is_further = False
         notice = None
         if earlier.has_ended:
-            self.succession = Succession(
-                earlier.stage, has_same_callback, earlier.has_trained(model, weights), from_checkpoint
-            )
             self.current = saved or earlier.stage
-            notice = self._continue_or_begin(earlier, self.succession, model, step)
+            earlier_steps = earlier.step if has_same_callback else 0
+            # A checkpoint's weights aren't compared: all nodes must decide alike, also if some loaded their best model.
+            is_continued = step >= earlier_steps if from_checkpoint else earlier.has_trained(model, weights)
+            # Running the same code again with a higher max_steps is how users continue a finished run.
+            is_rerun = not has_same_callback and earlier.is_other_object(model)
+            is_extended = is_rerun and recipe is not None and recipe.extends(earlier.recipe)
+            self.is_further = is_continued or is_extended
+            self._last_step = earlier_steps if is_continued else 0
+            if not self.is_further:
+                self.current = earlier.stage.next(step)
+            if not is_continued:
+                notice = EXTENDING if is_extended else STARTING_OVER
         elif saved is not None or not self.current.number:
             self.current = saved or earlier.stage
         self.is_repeated = step < self._last_step
         return notice
-
-    def _continue_or_begin(
-        self, earlier: EarlierTraining, succession: Succession, model: object, step: int
-    ) -> str | None:
-        """Stay in the run of the ``earlier`` training if the new one continues or extends it, or else begin a stage.
-
-        Returns:
-            A message for the user, or None if the training simply continues.
-        """
-        earlier_steps = earlier.step if succession.has_same_callback else 0
-        # A checkpoint's weights aren't compared: all nodes must decide alike, also if some loaded their best model.
-        is_continued = step >= earlier_steps if succession.has_checkpoint else succession.has_trained_model
-        # Running the same code again with a higher max_steps is how users continue a finished run.
-        is_rerun = not succession.has_same_callback and earlier.is_other_object(model)
-        is_extended = is_rerun and self._recipe is not None and self._recipe.extends(earlier.recipe)
-
-        self.is_further = is_continued or is_extended
-        self._last_step = earlier_steps if is_continued else 0
-        if not self.is_further:
-            self.current = earlier.stage.next(step)
-            return STARTING_OVER
-        return None if is_continued else EXTENDING
 
     def _recall_last_training(self, key: tuple[str, str | None]) -> tuple[EarlierTraining, bool]:
         """Return this process's last training at the mailbox, and whether this callback has ended it.
@@ -167,7 +151,7 @@ class TrainerStages:
     def begin(self, weights: Samples) -> None:
         """Note that the training has joined its run, with a sample of the ``weights`` that it starts from."""
         self._first_weights = weights
-        if self.succession is not None:
+        if self._follows_training:
             self._remember(EarlierTraining(self.current, has_ended=False))
 
     def advance(self, step: int) -> None:

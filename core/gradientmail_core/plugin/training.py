@@ -34,6 +34,7 @@ from gradientmail_core.session.driver.driver import Driver
 from gradientmail_core.session.driver.session_job import SessionJob
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.outputs import once
+from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.session.runtime.arrival import Arrival
 from gradientmail_core.session.runtime.environment_variables import resolve_lease_timeout, resolve_min_nodes
 from gradientmail_core.session.runtime.joining import check_steps_left
@@ -136,7 +137,7 @@ class Training:
             The node's session, which is also stored in ``node``.
 
         Raises:
-            RunFinished: Without ``split_work``, the run has no steps left for this trainer.
+            RunFinished: An equal training has finished, or the run has no steps left for this trainer.
             RunMismatch: The run has other settings, or shares another job.
             SchemaMismatch: The run has another model.
             MailboxError: The store can't be used.
@@ -159,7 +160,7 @@ class Training:
         self._route = None
         if is_job and not isinstance(self._options, SessionOptions):
             self._route = JobRoute(self._options, trainer, saved, self._join_stage)
-            with trainer.waiting():
+            with trainer.waiting(), IDLE_START.finding_run():
                 self._route.start_hosts(self._start_hosts)
                 self._route.join()
         else:

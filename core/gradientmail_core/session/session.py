@@ -50,6 +50,7 @@ from gradientmail_core.session.driver.session_job import SessionJob
 from gradientmail_core.session.leaving import Exit, choose_close_timeout
 from gradientmail_core.session.loop.loop_variables import LoopNames
 from gradientmail_core.session.loop.split_data import SplitData
+from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.session.outputs.script_outputs import ScriptOutputs, check_outputs
 from gradientmail_core.session.runtime.algorithm_dispatch import (
     Algorithm,
@@ -262,8 +263,6 @@ class Session:
             )
         if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
             raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")
-        if on is not None:
-            begin_script_start(mailbox)
         if is_launched():  # the command's flags set what the script leaves out
             node = read_variable(ENV_PREFIX + "NODE") if node is None else node
             role = read_variable(ENV_PREFIX + "ROLE") if role is None else role
@@ -280,6 +279,8 @@ class Session:
         obstacle = find_obstacle(algorithm, role, syncer, ranks)
         is_off_by_default = asked is None and on is None  # a job needs a loop that calls split()
         split_work = not is_off_by_default and choose_splitting(asked, obstacle, _tell)
+        if on is not None:
+            begin_script_start(mailbox, splits_work=split_work)
         arguments = {
             "split_work": split_work,
             "node": node,
@@ -495,7 +496,8 @@ class Session:
         own_steps = self._start_step or 0
         if self._route is None:
             return own_steps, own_steps
-        self._route.show_data(describe)
+        with IDLE_START.finding_run():
+            self._route.show_data(describe)
         self._route.wait_for_job()
         return own_steps, self._route.count_earlier(own_steps)
 
@@ -839,7 +841,8 @@ class Session:
             An iterable over this node's batches. Use it in place of ``data``.
 
         Raises:
-            RunMismatch: The mailbox's training differs and is unfinished, or is equal and has ended.
+            RunMismatch: The mailbox's training differs and is unfinished, or is equal and was stopped with Ctrl-C.
+            RunFinished: The mailbox's training is equal, and has finished.
             SessionClosed: The session isn't joined.
         """
         if not self.is_joined:

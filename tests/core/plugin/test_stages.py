@@ -5,12 +5,12 @@ import torch
 
 from gradientmail_core import Session
 from gradientmail_core.plugin.stages import TrainerStages
-from gradientmail_core.session.trainings.earlier_trainings import Recipe, Succession
+from gradientmail_core.session.trainings.earlier_trainings import Recipe
 from gradientmail_core.session.trainings.stage import EXTENDING, STARTING_OVER, Stage
 
 
-def choose(stages, model, recipe, *, is_job=False):
-    return stages.choose(None, model, {}, 0, from_checkpoint=False, is_job=is_job, recipe=recipe)
+def choose(stages, model, recipe):
+    return stages.choose(None, model, {}, 0, from_checkpoint=False, recipe=recipe)
 
 
 @pytest.fixture
@@ -41,9 +41,3 @@ def test_new_model_continues_only_the_same_training_with_a_later_end(trained, tm
     stages = TrainerStages(tmp_path, None, None)
     assert choose(stages, torch.nn.Linear(1, 1), recipe) == notice
     assert (stages.current.number, stages.is_repeated) == (notice == STARTING_OVER, False)
-
-
-def test_job_gets_facts_and_no_decision(trained, tmp_path):
-    stages = TrainerStages(tmp_path, None, None)
-    assert choose(stages, torch.nn.Linear(1, 1), Recipe("same", 6), is_job=True) is None
-    assert (stages.current, stages.succession) == (Stage(), Succession(Stage(), False, False, False))

@@ -35,6 +35,11 @@ def digest_file(path: str, blocks: int = FILE_BLOCKS) -> str:
     return result.hexdigest()[:12]
 
 
+def digest_bytes(content: bytes) -> str:
+    """Return what :func:`digest_file` gives for a small file with this ``content``."""
+    return hashlib.sha256(content + str(len(content)).encode()).hexdigest()[:12]
+
+
 def describe_content(text: str, started_at: float) -> Content:
     """Return digests of the files that ``text`` names: a file, a folder, a pattern, or several with commas.
 

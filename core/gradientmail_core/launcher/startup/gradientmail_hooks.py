@@ -29,7 +29,7 @@ RANDOM_STATES = "_GRADIENTMAIL_RANDOM_STATES"
 START = "_GRADIENTMAIL_START"
 """The fields of the command's ``Start``, as JSON."""
 OLDER_SEEDS = "_GRADIENTMAIL_OLDER_SEEDS"
-"""Set if the mailbox holds a job that a version up to 0.8.0 has begun."""
+"""Set if the mailbox holds a run that has begun with the older seeding scheme."""
 LOADED_FILES = "gradientmail_core.utils.loaded_files"
 CHAT_TEMPLATES = "transformers.utils.chat_template_utils"
 
@@ -225,9 +225,9 @@ class Hooks(ImportHooks):
     def seed_generators(self) -> None:
         """Install the hooks that seed the global random generators, so that an unseeded script draws alike everywhere.
 
-        Jobs of older versions, and runs that don't share their steps, get the older seeding scheme.
+        Runs of older versions keep their seeding scheme.
         """
-        if OLDER_SEEDS in os.environ or not _splits_work():
+        if OLDER_SEEDS in os.environ:
             older = importlib.import_module("gradientmail_older_seeding")
             seeding = older.OlderSeeding(_wrap, self._is_joined, _splits_work())
         else:

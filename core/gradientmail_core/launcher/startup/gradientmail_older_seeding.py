@@ -1,7 +1,7 @@
 """The seeding scheme of the versions up to 0.8.0. Don't extend it.
 
-Jobs that those versions began get it, and so keep their data splits. So do all runs without ``split_work``, which don't
-show their version.
+Jobs that those versions began get it, and so keep their data splits. So do runs without ``split_work`` from before
+format 13.
 """
 
 from __future__ import annotations

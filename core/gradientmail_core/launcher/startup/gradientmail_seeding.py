@@ -44,6 +44,8 @@ SHUFFLES = {
     "sklearn.utils": (NUMPY, "shuffle"),
 }
 """For each module, the generator that its functions draw from, and their names."""
+SPLITS = ("datasets.arrow_dataset", "sklearn.model_selection._split", "torch.utils.data.dataset")
+"""The modules whose functions must give all machines the same result even if each makes all steps."""
 TORCH_MARK = 0x6D61696C
 """The upper 32 bits of our seeds for PyTorch. They tell our seeds from a script's, also after ``fork_rng``."""
 _NOT_CODE = re.compile(r"""\s|"[^"]*"|'[^']*'|#.*""")
@@ -85,7 +87,8 @@ class Seeding:
 
         has_own_data = os.environ.get("GRADIENTMAIL_OWN_ORDER", "").strip().lower() in ("0", "false", "no", "off")
         # Only a job with common data gives each step its own noise. Otherwise the machines' noise must differ.
-        self._machine_salt = os.urandom(8).hex() if has_own_data else ""
+        self._is_job = os.environ.get("GRADIENTMAIL_SPLIT_WORK") == "1"
+        self._machine_salt = os.urandom(8).hex() if has_own_data or not self._is_job else ""
         self.changes: dict[str, Callable[[Any], None]] = dict.fromkeys([TORCH, *SHUFFLES], self._patch_module)
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(before=self._name_fork, after_in_child=self._enter_fork)
@@ -111,7 +114,7 @@ class Seeding:
             self._wrap(module, "seed", functools.partial(self._note_seed, name))
             self._seed(name, "start")
         generator, *paths = SHUFFLES.get(name, [""])
-        for path in paths:
+        for path in paths if self._is_job or name in SPLITS else ():
             class_name, _, function_name = path.rpartition(".")
             owner = getattr(module, class_name) if class_name else module
             self._wrap(owner, function_name, functools.partial(self._shuffle, generator))

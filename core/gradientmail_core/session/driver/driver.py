@@ -24,7 +24,6 @@ from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.driver.shared_evaluations import SharedEvaluations
 from gradientmail_core.session.driver.step_rates import StepRates
 from gradientmail_core.session.outputs.idle_start import IDLE_START
-from gradientmail_core.utils.launch_environment import is_launched
 from gradientmail_core.utils.loaded_files import LOADED_FILES
 
 T = TypeVar("T")
@@ -235,7 +234,7 @@ class Driver:
 
     def _guard_files_if_idle(self) -> None:
         """At the job's end, keep a command that has trained no step from destroying earlier files."""
-        if is_launched() and not self.has_trained:
+        if not self.has_trained:
             IDLE_START.begin()
 
     def follow_all_steps(self, *, is_founder: bool) -> None:

@@ -14,7 +14,8 @@ Special cases (Your own loop):
 * A late machine repeats the best epoch with one step. Files that the disk has from that epoch or a later one stay as
   they are. A kill meanwhile leaves a name such as ``.best.pt.set-aside``, until the next start repeats the epoch.
 * Without ``loader.epochs()``, a late machine runs through the epochs that are over, with one step in each.
-* A late machine whose loop lacks ``best=`` begins with a fresh best score, and may save over a better model.
+* A late machine whose loop lacks ``best=`` begins with a fresh best score, so files from before its join that it
+  overwrites stay under names such as ``.best.pt.earlier``.
 * The run merges the parameters that are trainable when the session is created, BatchNorm's statistics, and other
   tensors that an optimizer trains, except with DeepSpeed. The processes of ``torchrun`` are one machine, and all run
   the same lines. With a sharded model and no ``loader.epochs()``, call ``session.close()`` on all before you save.
@@ -237,6 +238,7 @@ class SplitData(Generic[T]):
         self._epoch_count = (self.steps + self._epoch_steps - 1) // self._epoch_steps  # the last one may be short
         loop = self._begin_loop()
         next_step = loop.state.restore(self._start_step, has_epochs=self._epoch_count > 1)
+        self._back_up_files()
         try:
             # Repeat each epoch that found a best model before this machine joined, so that the script saves it here.
             while not self._names.every and not self._is_closed:
@@ -562,6 +564,13 @@ class SplitData(Generic[T]):
         was_over_at_join = self._epoch_number < self._epoch_count and self._epoch_end <= self._merged_at_join
         if was_over_at_join:
             self._files.protect()
+        else:
+            self._back_up_files()
+
+    def _back_up_files(self) -> None:
+        """Keep the files that a late loop without kept variables overwrites: it begins with a fresh best score."""
+        if not self._names.kept and self._merged_at_join > self._start_step:
+            self._files.back_up()
         else:
             self._files.release()
 

@@ -36,8 +36,14 @@ class EarlierFiles:
         self._since = since
         watch(self._note, is_first=True)
 
+    def back_up(self) -> None:
+        """Start to keep each file from before the join that the script overwrites, under a hidden name."""
+        self.release()
+        watch(self._keep)
+
     def release(self) -> None:
         """Stop watching, and give the protected files their names back."""
+        unwatch(self._keep)
         if unwatch(self._note):
             while self._overwritten:
                 with suppress(FileNotFoundError):  # another process of the machine was faster
@@ -52,6 +58,15 @@ class EarlierFiles:
         self._overwritten.add(path)
         if self._is_protected(path):
             set_aside(path, SET_ASIDE)
+
+    def _keep(self, action: str, path: Path) -> None:
+        if action == WRITE and path.is_file() and path.stat().st_size and path.stat().st_mtime < self._joined_at:
+            logger.warning(
+                "GradientMail: The loop saves %s again, but doesn't know the scores from before its join. The earlier "
+                'file is now %s. If the loop keeps its best model, name the best score: split(best="...").',
+                os.path.relpath(path),
+                set_aside(path, EARLIER).name,
+            )
 
     def _is_protected(self, file: Path) -> bool:
         status = file.stat()

@@ -11,10 +11,12 @@ import os
 import shutil
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from gradientmail_core.errors import RunFinished
 from gradientmail_core.events import join_names, logger
 from gradientmail_core.session.outputs.earlier_files import EARLIER, reserve_name, set_aside
 from gradientmail_core.session.outputs.file_watch import CACHES, LISTING, unwatch, watch
@@ -35,10 +37,7 @@ class IdleStart:
         """Where each earlier file or folder is now, by its own path."""
 
     def begin(self) -> None:
-        """Keep the files that the script has overwritten so far, and watch this thread until :meth:`end` or the exit.
-
-        Call it also before a start is refused: if that error ends the program, the files get their names back.
-        """
+        """Keep the files that the script has overwritten, and watch this thread until :meth:`end` or the exit."""
         self._started_at = find_command_start()
         for name, (content, modified) in LOADED_FILES.stop().items():
             path = Path(name)
@@ -51,6 +50,15 @@ class IdleStart:
                     shutil.copymode(path, kept)
         watch(self._note)
         call_at_exit(self.end)
+
+    @contextmanager
+    def finding_run(self) -> Iterator[None]:
+        """Call :meth:`begin` if this context refuses the start because its training has finished before."""
+        try:
+            yield
+        except RunFinished:
+            self.begin()
+            raise
 
     def end(self) -> None:
         """Stop watching, and name the kept files. If an exception ends the program, they get their names back."""

@@ -7,6 +7,7 @@ import json
 import math
 import os
 import re
+import secrets
 import sys
 import tomllib
 from collections.abc import Collection, Iterator, Sequence
@@ -14,10 +15,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from gradientmail_core.adapters.description.file_contents import describe_content, digest_file, list_change_times
+from gradientmail_core.adapters.description.file_contents import describe_content, digest_bytes, list_change_times
 from gradientmail_core.protocol.training_records import IN_FILE, POSITIONAL, SCRIPT, Command, Content
 from gradientmail_core.session.trainings import machine_options
 from gradientmail_core.session.trainings.machine_options import BATCH_FACTORS, MAX_OPTIONS, encode_value, is_among
+from gradientmail_core.utils.loaded_files import read_as_loaded
 
 FILE_BYTES: Final = 1 << 20
 """How much of a file goes into the digest of a whole command."""
@@ -62,7 +64,8 @@ def describe_command(
     code = {SCRIPT: encode_value(os.path.basename(words[0]))}  # a library's script counts by its name
     for name, path in itertools.islice(list_code(words[0]).items(), MAX_OPTIONS):
         with suppress(OSError):
-            code[name] = digest_file(path)
+            content = read_as_loaded(path)
+            code[name] = secrets.token_hex(6) if content is None else digest_bytes(content)  # unknown equals nothing
     return Command(options, code, str(batch), paths)
 
 
@@ -122,11 +125,11 @@ def _read_configuration(name: str, path: str) -> dict[str, object] | None:
         if machine_options.is_machine_option(name, path) or os.path.getsize(path) > CONFIGURATION_BYTES:
             return None
         if suffix in (".yaml", ".yml"):
-            content = importlib.import_module("yaml").safe_load(Path(path).read_bytes())
+            content = importlib.import_module("yaml").safe_load(read_as_loaded(path))
         elif suffix == ".toml":
-            content = tomllib.loads(Path(path).read_text("utf-8"))
+            content = tomllib.loads((read_as_loaded(path) or b"").decode())
         elif suffix == ".json" and name in (f"{POSITIONAL}1", "config", "cfg", "config_file", "config_path"):
-            content = json.loads(Path(path).read_bytes())
+            content = json.loads(read_as_loaded(path) or b"")
     return content if isinstance(content, dict) else None
 
 

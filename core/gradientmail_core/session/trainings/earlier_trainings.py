@@ -4,12 +4,12 @@ Cross-validation, sweeps and notebooks train several models at one mailbox, ofte
 So the trainings are remembered for the whole process.
 
 Without ``split_work``, the rule is that only the trained model continues a run. For a new model, a trainer begins a new
-stage, and a plain loop is stopped. Where :mod:`run_finder` chooses a job's run, it only takes facts from here.
+stage, and a plain loop is stopped. A shared job follows ``training_choice.py`` instead.
 
 What a program does next decides its run:
 
-* It trains the same model again, with the same strategy or callback: a new job in a further run.
-* It does so with a new strategy or callback: it continues the finished job if it is longer and has the same data. With
+* It trains the same model again, with the same strategy or callback: it continues the run.
+* It does so with a new strategy or callback: it continues the finished run if it is longer and has the same data. With
   other settings or data, a further run begins.
 * It trains a new or reset model under the same ``node``: a further run from these weights. With remote checkpoints, it
   needs another mailbox.
@@ -99,23 +99,6 @@ class EarlierTraining:
 
         is_reset = 0 < RESET_DISTANCE * distance_from_result(self.first) <= distance_from_result(now)
         return not is_reset and not self.is_other_object(model)
-
-
-@dataclass(frozen=True, slots=True)
-class Succession:
-    """How a training relates to the last one that its process has ended at the same mailbox.
-
-    Attributes:
-        stage: The stage in which that training ended.
-        has_same_callback: Whether the same callback or strategy has ended it. Always True under ``gradientmail run``.
-        has_trained_model: Whether the new training starts with the model that was trained there.
-        has_checkpoint: Whether the new training resumes from a checkpoint.
-    """
-
-    stage: Stage
-    has_same_callback: bool
-    has_trained_model: bool
-    has_checkpoint: bool
 
 
 TRAININGS: dict[str | tuple[str, str | None], EarlierTraining] = {}

@@ -5,7 +5,7 @@ import shlex
 from typing import Final
 
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
-from gradientmail_core.errors import RunMismatch
+from gradientmail_core.errors import GradientMailError, RunFinished, RunMismatch
 from gradientmail_core.events import join_names, suggest_url
 from gradientmail_core.mailbox.urls import parse_file_url
 from gradientmail_core.protocol.training_records import HASHED, Identity
@@ -33,7 +33,7 @@ def describe_differences(names: list[str], own: Identity, other: Identity) -> st
     return join_names([describe(name) for name in name_files(names) if _PART_OF.get(name) not in names])
 
 
-def make_refusal(reason: str, url: str, differences: str, progress: Progress) -> RunMismatch:
+def make_refusal(reason: str, url: str, differences: str, progress: Progress) -> GradientMailError:
     """Return the error for a start that the stored training at ``url`` keeps from training.
 
     Args:
@@ -59,7 +59,7 @@ def make_refusal(reason: str, url: str, differences: str, progress: Progress) ->
             f"The training at {url} was stopped with Ctrl-C {_locate(progress)}, and no difference to this one shows.",
             f"To continue it, start with {name_switch(RESUME)}. {begin}",
         )
-    return RunMismatch(
+    return RunFinished(
         f"The training at {url} has finished, and no difference to this one shows.",
         f"To get its model, start with {name_switch(RESUME)}. {begin}",
     )

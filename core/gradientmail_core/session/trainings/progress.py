@@ -9,6 +9,7 @@ from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.inspect.kept_lookup import find_newest_model
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.decision_log import read_decisions
+from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.keys import COMMITS, LIVE, commit_key
 from gradientmail_core.protocol.parallel_transfers import run_together
 from gradientmail_core.protocol.training_records import STOPPED
@@ -72,7 +73,7 @@ async def read_progress(runs: Sequence[Host]) -> Progress:
     state: State = "lost"
     if decisions.stop is not None or model.step >= job_steps:
         state = "finished"
-    elif model.step <= len(assignment.earlier) and not runs[1:]:
+    elif model.step <= len(assignment.earlier) and not runs[1:] and found.manifest.node != FORK_NODE:
         state = "empty"
     elif any((mark.modified or 0.0) >= merged_at for mark in await list_all(host.mailbox, STOPPED)):
         state = "stopped"

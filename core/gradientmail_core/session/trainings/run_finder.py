@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
-from gradientmail_core.errors import RunMismatch
+from gradientmail_core.errors import GradientMailError, RunMismatch
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.create_once import bounded_get
@@ -96,6 +96,7 @@ class RunFinder:
 
         Raises:
             RunMismatch: The rule lets this start neither join nor begin a training.
+            RunFinished: The same, because an equal training has finished.
         """
         report(arguments=sys.argv[1:])  # they may explain a refusal
         allow_new_model(request.model)
@@ -240,7 +241,7 @@ class RunFinder:
         """Return the training to join, or record a new one. None if another node has appended a record meanwhile.
 
         Raises:
-            RunMismatch: The rule refuses this start.
+            GradientMailError: The rule refuses this start.
         """
         verdict = self._decide(log, request)
         self.has_found = not isinstance(verdict, Begin)
@@ -253,7 +254,7 @@ class RunFinder:
                 raise self._refuse(log, request, record, reason)
         return self._begin(log, request)
 
-    def _refuse(self, log: TrainingLog, request: Request, record: TrainingRecord, reason: str) -> RunMismatch:
+    def _refuse(self, log: TrainingLog, request: Request, record: TrainingRecord, reason: str) -> GradientMailError:
         """Return the error which says that the training of ``record`` keeps this start from training."""
         choice = self._make_choice(log, request)
         latest = choice.find_latest() or record

@@ -60,7 +60,8 @@ def encode_start(words: Sequence[str], mailbox: str, seeds: str | None, environm
     Args:
         words: The command.
         mailbox: Its mailbox. Only the project's own gets the whole command: others may read one that the user names.
-        seeds: The id of the random numbers that it continues with, or None for a new start.
+        seeds: The id of the random numbers that it continues with, or None for a new start. Without a shared job it is
+            empty, because each start then continues the mailbox's one run.
     """
     time = find_process_start()
     if not is_own_mailbox(mailbox):
@@ -97,10 +98,11 @@ def _find_script_seeds() -> str | None:
     return max(stored, key=os.path.getmtime).stem if seeds is None else seeds
 
 
-def begin_script_start(mailbox: str | os.PathLike[str] | Mailbox) -> None:
+def begin_script_start(mailbox: str | os.PathLike[str] | Mailbox, *, splits_work: bool) -> None:
     """Let a script with ``on=`` count as a start, for its other processes and its hosts too."""
     if START not in os.environ and LAUNCHED not in os.environ:
-        os.environ[START] = encode_start(sys.argv, name_mailbox(mailbox), _find_script_seeds(), os.environ)
+        seeds = _find_script_seeds() if splits_work else ""
+        os.environ[START] = encode_start(sys.argv, name_mailbox(mailbox), seeds, os.environ)
 
 
 def _continues(environment: Mapping[str, str]) -> bool:

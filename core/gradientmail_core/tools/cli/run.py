@@ -217,13 +217,14 @@ def share_command(
     stored = check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=splits_work)
 
     # Adapt to the stored run. launch_settings holds the same dictionary, so it sees these changes.
-    environment[START] = encode_start(words, mailbox, find_command_seeds(mailbox, words, environment), environment)
-    if stored.has_older_seeds:
-        environment[OLDER_SEEDS] = "1"
     if split_work is None and splits_work and stored.has_separate_steps and not is_own_mailbox(mailbox):
         splits_work = False
         _print_notice(STORED_MODE)
     environment[SPLIT_WORK] = str(int(splits_work))
+    if stored.has_older_seeds and splits_work != stored.has_separate_steps:
+        environment[OLDER_SEEDS] = "1"
+    seeds = find_command_seeds(mailbox, words, environment) if splits_work else ""
+    environment[START] = encode_start(words, mailbox, seeds, environment)
     if hosts or each_gpu:
         return _supervise(launch_settings)
 

@@ -22,7 +22,7 @@ def weights(value):
 
 
 def choose(trainings, model, value=10):
-    trainings.choose(None, model, weights(value), 0, from_checkpoint=False, is_job=False)
+    trainings.choose(None, model, weights(value), 0, from_checkpoint=False)
     return trainings.succession and (trainings.current, trainings.is_further, trainings.is_repeated)
 
 
@@ -131,7 +131,7 @@ def test_training_continues_on_purpose(tmp_path, monkeypatch):
 def test_a_further_run_is_continued_by_a_new_callback_after_ctrl_c(trained, tmp_path):
     def run_cell():
         stages = TrainerStages(tmp_path, None, None)
-        stages.choose(None, torch.nn.Linear(1, 1), weights(0), 0, from_checkpoint=False, is_job=False)
+        stages.choose(None, torch.nn.Linear(1, 1), weights(0), 0, from_checkpoint=False)
         stages.begin(weights(0))
         return stages.current.number
 
