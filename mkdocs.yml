@@ -125,7 +125,6 @@ nav:
       - reference/patches.md
       - reference/limits.md
       - reference/public.md
-      - reference/deprecated.md
       - glossary.md
   - Project:
       - architecture.md

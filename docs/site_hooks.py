@@ -19,7 +19,6 @@ from mkdocs.utils import get_relative_url
 from docs.example_pages import EXAMPLES, TUTORIALS, render_notebook, render_page
 from docs.messages import find_messages, read_error_classes
 from docs.special_cases import render_special_cases
-from gradientmail_core.compat import deprecated, old_members
 from gradientmail_core.events import REFUSAL_EXPLANATIONS, Event
 from gradientmail_core.sinks.exported_metrics import METRICS
 from gradientmail_core.tools.cli.main import build_app
@@ -82,31 +81,6 @@ def _summarize(kind: type) -> str:
     return " ".join(paragraph.split()).replace("``", "`")
 
 
-def render_deprecated() -> str:
-    """Return the Markdown page with all deprecated names and their replacements."""
-    forms = (
-        ("{}.{}", deprecated.NAMES),
-        ("{}({}=)", {**deprecated.ARGUMENTS, **deprecated.PLUGIN_ARGUMENTS}),
-        ("{}.{}", {**deprecated.ATTRIBUTES, "DiLoCo": {"solo()": deprecated.SOLO}}),
-        ("{}.{}", old_members.MEMBERS),
-        *((owner + ".{}({}=)", methods) for owner, methods in old_members.KEYWORDS.items()),
-        ("{} {}", deprecated.FLAGS),
-        ("{}{}", {"": deprecated.VARIABLES}),
-    )
-
-    def describe_replacement(new: object) -> str:
-        return new.instead if isinstance(new, old_members.Gone) else f"`{new}`"
-
-    rows = [
-        f"| `{form.format(owner.removeprefix('gradientmail_core.'), old)}` | {describe_replacement(new)} |"
-        for form, table in forms
-        for owner, names in table.items()
-        for old, new in names.items()
-    ]
-    introduction = "These [still work](public.md), with a `DeprecationWarning`."
-    return "\n".join(["# Old names", "", introduction, "", "| old | now |", "|---|---|", *rows, ""])
-
-
 def _escape(text: str) -> str:
     text = " ".join(text.split()).replace("|", "\\|").replace("<", "&lt;").replace("*", "\\*")
     return re.sub(r"\[([^\]]*)\]", r"\\[\1\\]", text)
@@ -141,7 +115,6 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "contributing.md": read_root_file("CONTRIBUTING.md"),
     "changelog.md": read_root_file("CHANGELOG.md"),
     "reference/command-line.md": render_command_line,
-    "reference/deprecated.md": render_deprecated,
     "reference/messages.md": render_messages,
 }
 INSERTED: Mapping[str, Callable[[], str]] = {

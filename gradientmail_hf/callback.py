@@ -22,7 +22,7 @@ from pathlib import Path
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core import ConfigurationError, Mailbox
-from gradientmail_core.compat.deprecated import accept_old_arguments
+from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback
 from gradientmail_core.plugin import TrainerOptions, Training
@@ -59,7 +59,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
     attached.
     """
 
-    @accept_old_arguments("gradientmail_hf.GradientMailCallback")
+    @reject_misplaced_settings("GradientMailCallback")
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,

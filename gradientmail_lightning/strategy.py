@@ -29,8 +29,7 @@ from torch.optim import Optimizer
 
 from gradientmail_core import ConfigurationError, Mailbox, Session
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.compat.deprecated import accept_old_arguments
-from gradientmail_core.compat.old_members import keep_old_members
+from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback
 from gradientmail_core.plugin import TrainerOptions, Training
@@ -60,7 +59,6 @@ if TYPE_CHECKING:
     from lightning.pytorch.utilities.types import STEP_OUTPUT
 
 
-@keep_old_members
 class GradientMailMixin(TrainerOptions, RestoreMixin):
     """Lets a Lightning strategy train one model with other machines.
 
@@ -81,7 +79,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     _namespace: ClassVar[str]
     _supports_remote_checkpoint: ClassVar[bool] = True
 
-    @accept_old_arguments("gradientmail_lightning.GradientMailStrategy")
+    @reject_misplaced_settings("GradientMailStrategy", "timeout")  # Lightning's DDP takes a timeout
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
@@ -315,20 +313,11 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             if not get_settings(trainer).fast_dev_run:
                 self._training.finish(self._make_access(trainer))
 
-    def leave_run(self, within: float | None = None) -> None:
-        """Wait for the merges in progress, load the merged model, and leave the run. Does nothing outside of a run.
-
-        Args:
-            within: The most seconds that this may take. If it is given, a failure aborts the run and isn't raised.
-        """
+    def leave_run(self) -> None:
+        """Wait for the merges in progress, load the merged model, and leave the run. Does nothing outside of a run."""
         session = self.session
         with self._shared_job.leaving():
-            try:
-                self._training.leave(within)
-            except Exception as error:
-                if within is None:
-                    raise
-                self._training.abort(error)
+            self._training.leave()
         self._forget_run(session)
 
     def abort_run(self, reason: str | BaseException) -> None:

@@ -17,7 +17,7 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import ConfigurationError, Mailbox, Session
-from gradientmail_core.compat.deprecated import accept_old_arguments
+from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback, join_names
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
@@ -60,7 +60,7 @@ class GradientMailCallback(TrainingCallback):
         ConfigurationError: An argument can't work. ``train`` raises it, too, if it is called without this callback.
     """
 
-    @accept_old_arguments("gradientmail_mlx.GradientMailCallback")
+    @reject_misplaced_settings("GradientMailCallback")
     def __init__(
         self,
         session: Session | None = None,
@@ -92,7 +92,7 @@ class GradientMailCallback(TrainingCallback):
         evaluate: EvaluationMode = DEFAULT_EVALUATION,
     ) -> None:
         _check_session(session)
-        self._options = choose_options(locals(), "GradientMailCallback")
+        self._options = choose_options(locals())
         self.wrapped_callback = training_callback  # mlx-lm's own callbacks use this name
         self._session = session
         self._iterate_batches = iterate_batches

@@ -15,7 +15,6 @@ from typing import Final
 from mlx_lm import lora as mlx_lora
 
 from gradientmail_core import GradientMailError
-from gradientmail_core.compat.deprecated import rename_flags
 from gradientmail_core.session.runtime.environment_variables import (
     algorithm_from_env,
     mailbox_from_env,
@@ -52,7 +51,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     ``arguments`` is the command line (default: that of the process).
     """
     parser = _build_parser()
-    arguments = rename_flags(parser.prog, sys.argv[1:] if arguments is None else arguments)
     options, mlx_arguments = parser.parse_known_args(arguments)
     if options.help:
         print(parser.format_help(), "\nOptions of mlx_lm.lora:\n", mlx_lora.build_parser().format_help(), sep="\n")

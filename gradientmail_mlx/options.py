@@ -1,6 +1,5 @@
 """Turns the arguments of ``train`` or of the callback into the options of a run."""
 
-import logging
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -11,39 +10,32 @@ from gradientmail_core.plugin import TrainerOptions
 from gradientmail_core.plugin.options import SessionOptions, check_data_options
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 
-logger = logging.getLogger("gradientmail")
-
-_NEW_SESSION_ARGUMENTS: Final = (
-    "on",
-    "mailbox",
-    "split_work",
-    "algorithm",
-    "max_cost",
-    "node",
-    "remote_checkpoint_every",
-    "buffers",
-)
-"""These arguments describe a new session, so they contradict a given one."""
-_DEFAULTS: Final = {
+_SESSION_DEFAULTS: Final = {
+    "on": None,
+    "mailbox": None,
+    "split_work": None,
+    "algorithm": None,
+    "max_cost": None,
+    "node": None,
     "min_nodes": DEFAULT_MIN_NODES,
     "syncer": None,
     "role": None,
+    "secret": None,
+    "encrypt": False,
     "lease_timeout": LEASE_TIMEOUT,
     "progress_timeout": PROGRESS_TIMEOUT,
     "close_timeout": None,
+    "remote_checkpoint_every": None,
     "callbacks": None,
+    "buffers": None,
 }
-"""Beside a session, other values of these arguments get a warning."""
+"""The arguments that describe a new session, with their defaults. Other values contradict a given session."""
 
 
-def choose_options(arguments: Mapping[str, Any], caller: str) -> TrainerOptions:
+def choose_options(arguments: Mapping[str, Any]) -> TrainerOptions:
     """Return the options of the run, from the arguments of ``train`` or of the callback.
 
-    If these include a session, the options come from that, and a warning names the arguments that are ignored.
-
-    Args:
-        arguments: The caller's arguments by name.
-        caller: Its name, for messages.
+    If these include a session, the options come from that.
 
     Raises:
         ConfigurationError: The arguments contradict each other, or one of them can't work.
@@ -54,10 +46,10 @@ def choose_options(arguments: Mapping[str, Any], caller: str) -> TrainerOptions:
         options.set_options(arguments)
         return options
 
-    if any(arguments[name] is not None for name in _NEW_SESSION_ARGUMENTS):
+    if names := [name for name, default in _SESSION_DEFAULTS.items() if arguments[name] != default]:
         raise ConfigurationError(
-            "Both a session and the settings of a new one were passed.",
-            "Pass either session=, or mailbox= and the others.",
+            f"Both a session and settings of a new one were passed: {join_names(names)}.",
+            "Pass such settings to Session(...), or leave out session=.",
         )
     check_data_options(
         tokens=arguments["tokens"], max_batch_size=arguments["max_batch_size"], evaluate=arguments["evaluate"]
@@ -66,13 +58,4 @@ def choose_options(arguments: Mapping[str, Any], caller: str) -> TrainerOptions:
     options.evaluate = arguments["evaluate"]
     options.own_order = arguments["own_order"]
     options.max_batch_size = arguments["max_batch_size"]
-
-    is_ignored = options.compare_protection(arguments["secret"], encrypt=arguments["encrypt"])
-    is_ignored |= {name: arguments[name] != default for name, default in _DEFAULTS.items()}
-    if names := [name for name in is_ignored if is_ignored[name]]:
-        logger.warning(
-            "%s ignores %s, because it got a session. Pass such settings to Session(...).",
-            caller,
-            join_names(names),
-        )
     return options

@@ -36,7 +36,7 @@ from gradientmail_core.adapters.mlx.checkpoint import MlxCheckpoint
 from gradientmail_core.adapters.mlx.distributed import MlxProcesses
 from gradientmail_core.adapters.mlx.model import MlxModel
 from gradientmail_core.adapters.mlx.parameter_selection import sample_weights
-from gradientmail_core.compat.deprecated import accept_old_arguments
+from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback
 from gradientmail_core.plugin import Identity, TrainerAccess, TrainerOptions, Training
@@ -75,7 +75,7 @@ class TrainCall(NamedTuple):
     training_callback: TrainingCallback | None = None
 
 
-@accept_old_arguments("gradientmail_mlx.train")
+@reject_misplaced_settings("train")
 def train(
     model: Module,
     optimizer: Optimizer,
@@ -127,7 +127,7 @@ def train(
     Under ``mlx.launch``, call this on all processes with the same arguments. Raises what :meth:`Session.join`,
     :meth:`Session.step` and :meth:`Session.close` raise, and what mlx-lm raises.
     """
-    options = choose_options(locals(), "gradientmail_mlx.train")
+    options = choose_options(locals())
     call = TrainCall(model, optimizer, train_dataset, val_dataset, args, loss, iterate_batches, training_callback)
     run_training(call, options, session, tokens)
 

@@ -35,17 +35,11 @@ JOB_PROGRAM = PROGRAM.with_name("job_program.py")
 EVALUATING = {f"evaluating-{trainer}": trainer for trainer in evaluating_program.TRAINERS}
 RUNS = ROOT / "tests" / "released" / "runs"
 SECONDS_PER_CASE = 120
-HOSTED = {"hosted": "hosts", "scripted": "script_hosts"}
-"""The cases with a host, and the package of the core that a commit needs for each."""
+HOSTED = ("hosted", "scripted")
 UNFINISHED_LOOP = 75
 """The exit code of a plain loop that is left before its job ends, as the stored ones are."""
 
-# The commands of early commits were entry points, which only an installed package has.
-EXPORT = """
-import sys
-from gradientmail_core.cli import export, main
-sys.exit(export.main(sys.argv[1:]) if hasattr(export, "main") else main.run_command(["export", *sys.argv[1:]]))
-"""
+EXPORT = (sys.executable, "-m", "gradientmail_core.tools.cli.main", "export")
 
 
 def check_out(commit: str, folder: Path) -> dict[str, str]:
@@ -70,7 +64,7 @@ def store_run(program: Path, case: str, mailbox: Path, environment: Mapping[str,
             node.kill()
     exported = mailbox.with_suffix(".safetensors")
     with_secret = {**environment, "GRADIENTMAIL_SECRET": secret} if secret else environment
-    subprocess.run([sys.executable, "-c", EXPORT, mailbox, exported], env=with_secret, cwd=mailbox.parent, check=True)
+    subprocess.run([*EXPORT, mailbox, exported], env=with_secret, cwd=mailbox.parent, check=True)
     digest = hash_export(exported, with_metadata=program == PROGRAM)  # early jobs name one node's step there
     exported.unlink()
     return digest
@@ -92,7 +86,7 @@ def store_hosted_job(case: str, folder: Path, target: Path, environment: Mapping
             shutil.rmtree(path) if path.is_dir() else path.unlink()
     pack(user.project / hosted_jobs.PACKED[case], target)
     exported = folder / "hosted.safetensors"
-    subprocess.run([sys.executable, "-c", EXPORT, mailbox, exported], env=environment, check=True)
+    subprocess.run([*EXPORT, mailbox, exported], env=environment, check=True)
     return hash_export(exported, with_metadata=False)
 
 
@@ -109,7 +103,7 @@ def pack(mailbox: Path, target: Path) -> None:
 def main() -> None:
     """Store the runs of the commit on the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("commit", help="a commit of this repository, as protocol/format_versions.py names it")
+    parser.add_argument("commit", help="ca2b53d0 or a later commit, as protocol/format_versions.py names it")
     parser.add_argument("--to", type=Path, default=RUNS, help="the folder with the runs of all commits")
     parser.add_argument("--only", nargs="+", metavar="CASE", help="these cases and trainers instead of all")
     options = parser.parse_args()
@@ -128,9 +122,7 @@ def main() -> None:
         jobs = {}
         evaluating = {}
         hosted = {}
-        core = folder / "commit" / "core" / "gradientmail_core"
-        with_hosts = [case for case, package in HOSTED.items() if (core / package).exists()]
-        for case in options.only or (*secrets_by_case, *TRAINERS, *EVALUATING, *with_hosts):
+        for case in options.only or (*secrets_by_case, *TRAINERS, *EVALUATING, *HOSTED):
             if case in HOSTED:
                 hosted[case] = store_hosted_job(case, folder / case, target / f"{case}.tar.xz", environment)
             elif case in TRAINERS:

@@ -22,7 +22,6 @@ from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Pee
 from gradientmail_core.algorithms.merge import Mean, Median, Rda, TrimmedMean, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
 from gradientmail_core.algorithms.partition import ByBytes, Strided
-from gradientmail_core.compat import deprecated, moved_modules
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import (
     ConfigurationError,
@@ -114,7 +113,3 @@ def __getattr__(name: str) -> object:
     from gradientmail_core.mailbox import objectstore
 
     return getattr(objectstore, name)
-
-
-moved_modules.install()
-deprecated.install()

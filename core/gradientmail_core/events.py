@@ -772,16 +772,6 @@ class NodeUnneeded:
 
 
 @dataclass(frozen=True, slots=True)
-class ModelMayBeWorse:
-    """Never emitted; it exists for programs that import it. Use ``QualityUnknown``."""
-
-    redundant_share: float
-
-    def __str__(self) -> str:
-        return f"the model may be worse than on one machine: {self.redundant_share:.0%} of the steps were redundant"
-
-
-@dataclass(frozen=True, slots=True)
 class QualityUnknown:
     """With ``split_work``: more nodes train than the ``safe_nodes`` of our measurements. Emitted once.
 
@@ -1265,7 +1255,6 @@ Event: TypeAlias = (
     | EvaluationSkipped
     | TooManyNodes
     | NodeUnneeded
-    | ModelMayBeWorse
     | QualityUnknown
     | JobSummary
     | TokensAccounted
@@ -1319,7 +1308,6 @@ def event_level(event: Event) -> int:
             | MixedUnits()
             | RareMerges()
             | TooManyNodes()
-            | ModelMayBeWorse()
             | BudgetLimitsMerges()
             | BudgetTooSmall()
             | IdenticalData()

@@ -140,29 +140,10 @@ def test_callbacks_receive_all_events(tmp_path, monkeypatch):
         train(node.model, node.optimizer, counting(), **options)
 
 
-def test_settings_beside_a_session_are_named(tmp_path, caplog):
+def test_settings_beside_a_session_are_refused(tmp_path):
     node = Node(tmp_path, 2)
     session = gm.Session(node.model, mailbox=gm.MemoryMailbox(), algorithm=QUICK)
-    train(node.model, node.optimizer, counting(), args=node.args, session=session, min_nodes=2, callbacks=[])
-    assert "ignores min_nodes and callbacks" in caplog.text and session.global_step == 2
-
-
-SECRET = "correct horse battery staple"
-
-
-@pytest.mark.parametrize(
-    ("own", "given"),
-    [({}, {"secret": SECRET}), ({"secret": SECRET * 2}, {"secret": SECRET}), ({"secret": SECRET}, {"encrypt": True})],
-)
-def test_protection_that_the_session_lacks_is_named(tmp_path, caplog, own, given):
-    node = Node(tmp_path, 2)
-    session = gm.Session(node.model, mailbox=gm.MemoryMailbox(), algorithm=QUICK, **own)
-    train(node.model, node.optimizer, counting(), args=node.args, session=session, **given)
-    assert f"ignores {next(iter(given))}" in caplog.text and SECRET not in caplog.text
-
-
-def test_protection_that_the_session_has_is_accepted(tmp_path, caplog):
-    node, protection = Node(tmp_path, 2), {"secret": SECRET, "encrypt": True}
-    session = gm.Session(node.model, mailbox=gm.MemoryMailbox(), algorithm=QUICK, **protection)
-    train(node.model, node.optimizer, counting(), args=node.args, session=session, **protection)
-    assert session.global_step == 2 and "ignores" not in caplog.text
+    settings = {"min_nodes": 2, "secret": "correct horse battery staple", "callbacks": []}
+    with pytest.raises(ConfigurationError, match="passed: min_nodes, secret and callbacks") as error:
+        train(node.model, node.optimizer, counting(), args=node.args, session=session, **settings)
+    assert "horse" not in str(error.value) and not session.is_joined

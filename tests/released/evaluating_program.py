@@ -1,7 +1,7 @@
 """The script of the stored jobs that evaluate and keep models: ``python evaluating_program.py TRAINER run NODE``.
 
 The score is best at the first evaluation, so the best model is one that the released commit has kept. Like
-``program.py``, this has to run unchanged on all later commits.
+``program.py``, this has to continue the jobs of all released commits.
 """
 
 # mypy: ignore-errors

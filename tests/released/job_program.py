@@ -1,8 +1,8 @@
 """The script of the stored jobs: ``python job_program.py TRAINER run NODE``. Ctrl-C ends it before the job does.
 
 Each sample has a weight of its own in each of two fragments, so a model shows which samples it contains. A node saves
-checkpoints in the mailbox, and in a folder with its name. Like ``program.py``, this has to run unchanged on all later
-commits.
+checkpoints in the mailbox, and in a folder with its name. Like ``program.py``, this has to continue the jobs of all
+released commits.
 """
 
 # mypy: ignore-errors
@@ -41,7 +41,7 @@ class Table(torch.nn.Module):
 
 
 def train_plain(options, folder, resumes, on_batch):
-    from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
+    from gradientmail_core.adapters.torch.checkpoint import TorchCheckpoint
 
     model = Table(on_batch)
     remote = TorchCheckpoint(model, model.optimizer) if options["remote_checkpoint_every"] else None

@@ -11,7 +11,6 @@ from gradientmail_core.tools.cli.main import run_command
 
 RUNS = Path(__file__).parent / "runs"
 TAPE = "c57d8d8"
-RELEASED = (TAPE, "985eea5", "387cbfd", "be0e48f", "c0d830a7", "ea9779ec", "ca2b53d0")
 
 
 def read_digests(name):

@@ -20,12 +20,10 @@ STEPS = 2
 SECRET = "the secret of a short job"
 TRAINERS = (*job_program.TRAINERS, "accelerate")
 WRAPPERS = {
-    "FaultyMailbox": lambda inner: stores.FaultyMailbox(inner, SystemClock(), random.Random(0), stores.Faults()),
     "ListBeforeReadMailbox": stores.ListBeforeReadMailbox,
     "MeteredMailbox": stores.MeteredMailbox,
     "ReadBackMailbox": lambda inner: stores.ReadBackMailbox(inner, SystemClock()),
     "RetryingMailbox": lambda inner: stores.RetryingMailbox(inner, SystemClock(), random.Random(0)),
-    "ThrottledMailbox": lambda inner: stores.ThrottledMailbox(inner, SystemClock(), up=1e9),
 }
 
 

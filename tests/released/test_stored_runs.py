@@ -14,11 +14,10 @@ from gradientmail_core import events
 from gradientmail_core.algorithms import stored_precision
 from gradientmail_core.protocol import format_versions
 from gradientmail_core.protocol.format_versions import FORMATS
+from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.tools.cli.main import run_command
 from tests.released import program, stored_fields
 from tests.released.stored_runs import EXPORTS, RUNS, TAPE, export, migrate, read_objects, unpack
-
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 def train_on(case, mailbox, nodes):
@@ -91,9 +90,19 @@ def test_stored_run_is_exported_and_continued(commit, case, tmp_path, monkeypatc
         assert read_objects(mailbox, without="format-1") == before
 
 
+def test_state_in_an_old_checkpoint_file_is_loaded(tmp_path):
+    mailbox = unpack(TAPE, "handoff", tmp_path)
+    state = decode_state(next(mailbox.glob("handoff/a/*/0000")).read_bytes()).plain["session"]
+    migrate(mailbox)
+    session = gm.Session(program.make_model("handoff"), mailbox=mailbox, node="a")
+    session.load_state_dict(state)
+    with session:
+        assert session.token_accounting.processed == state["tokens"] > 0
+
+
 def test_run_continues_after_defaults_have_changed(tmp_path, monkeypatch):
     for name, value in {"quorum_size": 2, "outer": gm.Nesterov(), "master_dtype": "BF16", "sync_every": 50}.items():
-        monkeypatch.setitem(gm.DiLoCo.__init__.__wrapped__.__kwdefaults__, name, value)
+        monkeypatch.setitem(gm.DiLoCo.__init__.__kwdefaults__, name, value)
     monkeypatch.setattr(stored_precision, "LARGE_MODEL_PARAMETERS", 10)
     program.train("small", tmp_path / "new", "a", min_nodes=1, steps=1)
     mailbox = unpack("985eea5", "small", tmp_path)

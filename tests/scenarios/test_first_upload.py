@@ -10,8 +10,8 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.events import CommitSkipped
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.mailbox.simulated_bandwidth import ThrottledMailbox
 from gradientmail_core.utils.clock import SystemClock
+from tests.core.mailbox.simulated_bandwidth import ThrottledMailbox
 
 STEPS = 120
 

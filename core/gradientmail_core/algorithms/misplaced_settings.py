@@ -1,30 +1,42 @@
 """Explains where a setting of the algorithm belongs if it was passed to a session or a plugin."""
 
+import functools
 import inspect
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from typing import ParamSpec, TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import join_names
 
-
-class MisplacedSetting(ConfigurationError, TypeError):
-    """A setting of the algorithm, such as ``sync_every``, was passed to a session or a plugin instead.
-
-    It is a ``TypeError`` too, as for any other argument that a function doesn't have.
-    """
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
-def check_misplaced_settings(owner: str, unknown: Collection[str]) -> None:
-    """Raise :class:`MisplacedSetting` if an unexpected keyword argument is a setting of an algorithm.
+def reject_misplaced_settings(owner: str, *passed_on: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Return a decorator that raises :class:`ConfigurationError` for unknown keywords that an algorithm takes.
 
     Args:
-        owner: The name of the class or function that got the arguments, for the message.
-        unknown: The names of the arguments that it doesn't take.
+        owner: The name of the decorated class or function, for the message.
+        *passed_on: Keywords that it accepts although its signature doesn't name them.
     """
-    if not unknown:
-        return
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        known = {*inspect.signature(function).parameters, *passed_on}
+
+        @functools.wraps(function)
+        def call(*values: P.args, **keywords: P.kwargs) -> T:
+            if unknown := keywords.keys() - known:
+                _check_keywords(owner, unknown)
+            return function(*values, **keywords)
+
+        return call
+
+    return decorate
+
+
+def _check_keywords(owner: str, unknown: Collection[str]) -> None:
     by_algorithm = {
         cls.__name__: sorted(inspect.signature(cls.__init__).parameters.keys() & {*unknown})
         for cls in (DiLoCo, FactoredGossip)
@@ -32,7 +44,7 @@ def check_misplaced_settings(owner: str, unknown: Collection[str]) -> None:
     algorithm, names = max(by_algorithm.items(), key=lambda item: len(item[1]))  # DiLoCo if both have them
     if names:
         arguments = ", ".join(f"{name}=..." for name in names)
-        raise MisplacedSetting(
+        raise ConfigurationError(
             f"{owner} got {join_names(names)}, which only the algorithm takes.",
             f"Write {owner}(..., algorithm={algorithm}({arguments})).",
         )

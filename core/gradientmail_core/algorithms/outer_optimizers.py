@@ -21,7 +21,6 @@ import numpy as np
 from gradientmail_core.algorithms.band_steps import Shares, StepArrays, step_bands
 from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.algorithms.whitening import MIN_SQUARES, Band, BandSums, group_bands, measure_group
-from gradientmail_core.compat.old_members import keep_old_members
 from gradientmail_core.tensors.codecs import Codec
 from gradientmail_core.tensors.kernels import SPAN, for_each, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
@@ -92,15 +91,6 @@ class OuterOptimizer(Protocol):
             run_step: The steps of the run so far.
             last_step: The step at which training ends; None if it is unknown.
             merge: The tensors of the merged delta, and how much the nodes agreed.
-        """
-        ...
-
-    def delta_between(
-        self, before: "CommittedState", after: "CommittedState", version: int, participants: int = 1
-    ) -> FlatArray:
-        """Reconstruct the merged delta that led from one commit to the next, up to rounding errors.
-
-        ``version`` and ``participants`` are those of the step between them. :class:`Isotropic` returns it whitened.
         """
         ...
 
@@ -184,12 +174,6 @@ class Isotropic(NamedAlgorithm):
         vector = FragmentLayout(0, (Piece("", (delta.size,), 0),))
         self.for_round(1, merge=MeasuredMerge(vector)).step(parameters, delta, state, version, participants, out)
 
-    def delta_between(
-        self, before: CommittedState, after: CommittedState, version: int, participants: int = 1
-    ) -> FlatArray:
-        """Reconstruct the whitened delta between two successive commits from the change of the momentum."""
-        return _recover_delta(before, after, self.momentum)
-
 
 @dataclass(frozen=True, kw_only=True)
 class _IsotropicRound(Isotropic):
@@ -250,7 +234,6 @@ class _IsotropicRound(Isotropic):
         )
 
 
-@keep_old_members
 @dataclass(frozen=True)
 class Nesterov(NamedAlgorithm):
     """SGD with Nesterov momentum, as in DiLoCo (arXiv 2311.08105) and ``torch.optim.SGD(nesterov=True)``.
@@ -336,12 +319,6 @@ class Nesterov(NamedAlgorithm):
         """Return the learning rate, scaled for the number of ``participants``. Only a subclass uses ``mu``."""
         return self.lr * participant_scale(participants, self.scale_with_participants)
 
-    def delta_between(
-        self, before: CommittedState, after: CommittedState, version: int, participants: int = 1
-    ) -> FlatArray:
-        """Reconstruct the delta of step number ``version`` from the momentum before and after it."""
-        return _recover_delta(before, after, warm_up_momentum(self.momentum, version, self.warmup))
-
 
 @dataclass(frozen=True)
 class _ShortTrainingNesterov(Nesterov):
@@ -352,7 +329,6 @@ class _ShortTrainingNesterov(Nesterov):
         return max(super()._choose_lr(mu, participants), 1.0 - mu)
 
 
-@keep_old_members
 @dataclass(frozen=True)
 class HeavyBall(NamedAlgorithm):
     """SGD with classical momentum, as in ``torch.optim.SGD(momentum=...)``.
@@ -406,14 +382,7 @@ class HeavyBall(NamedAlgorithm):
 
         _for_spans(parameters.size, step_span)
 
-    def delta_between(
-        self, before: CommittedState, after: CommittedState, version: int, participants: int = 1
-    ) -> FlatArray:
-        """Reconstruct the delta of step number ``version`` from the momentum before and after it."""
-        return _recover_delta(before, after, warm_up_momentum(self.momentum, version, self.warmup))
 
-
-@keep_old_members
 @dataclass(frozen=True)
 class SGD(NamedAlgorithm):
     """SGD without momentum: ``parameters -= lr*delta``. With ``lr=1`` this averages the models (Local SGD, FedAvg)."""
@@ -452,18 +421,7 @@ class SGD(NamedAlgorithm):
 
         _for_spans(parameters.size, step_span)
 
-    def delta_between(
-        self, before: CommittedState, after: CommittedState, version: int, participants: int = 1
-    ) -> FlatArray:
-        """Reconstruct the delta between two successive commits: the change of the parameters, divided by the rate."""
-        lr = self.lr * participant_scale(participants, self.scale_with_participants)
-        moved: FlatArray = before.parameters - after.parameters
-        if lr > 0:
-            np.divide(moved, np.float32(lr), out=moved)
-        return moved
 
-
-@keep_old_members
 @dataclass(frozen=True)
 class Adam(NamedAlgorithm):
     """Adam, as in FedAdam (arXiv 2003.00295) and ``torch.optim.Adam``.
@@ -536,15 +494,6 @@ class Adam(NamedAlgorithm):
 
         _for_spans(parameters.size, step_span)
 
-    def delta_between(
-        self, before: CommittedState, after: CommittedState, version: int, participants: int = 1
-    ) -> FlatArray:
-        """Reconstruct the delta between two successive commits from the change of Adam's first moment."""
-        change: FlatArray = after.state[0] - before.state[0]
-        np.divide(change, np.float32(1.0 - self.beta1), out=change)
-        np.add(change, before.state[0], out=change)
-        return change
-
 
 # -- the constants of Isotropic
 MAX_NOISE_REDUCTION = 4.0
@@ -606,13 +555,6 @@ def choose_boost(run_step: int, last_step: int | None, share: float = COOLDOWN_S
     """
     # If the run continues long after the expected end, that was not the end.
     return min(abs(last_step - run_step) / (share * last_step), 1.0) if last_step and share else 1.0
-
-
-def _recover_delta(before: CommittedState, after: CommittedState, mu: float) -> FlatArray:
-    """Return the delta that was added to the momentum between two commits: ``new - mu * old``."""
-    delta: FlatArray = before.state[0] * np.float32(-mu)
-    np.add(delta, after.state[0], out=delta)
-    return delta
 
 
 def warm_up_momentum(momentum: float, version: int, warmup: float) -> float:

@@ -24,7 +24,7 @@ needs less: a provider that speaks S3 needs only an entry in ``urls.S3_URL_PARSE
 5. ``NestedMailbox`` adds a folder to each key, only for a stage (a further run in the same mailbox).
 
 ``engine/store_capabilities.py`` adds the first, ``session/runtime/wiring.py`` the next three, and
-``session/trainings/`` the last. :class:`FaultyMailbox` and :class:`ThrottledMailbox` are for tests.
+``session/trainings/`` the last.
 """
 
 from gradientmail_core.mailbox.base import Body, CreateGuarantee, CreateOutcome, Entry, Mailbox
@@ -34,8 +34,6 @@ from gradientmail_core.mailbox.factory import open_mailbox
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.mailbox.request_counter import MeteredMailbox, Usage
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
-from gradientmail_core.mailbox.simulated_bandwidth import ThrottledMailbox
-from gradientmail_core.mailbox.simulated_faults import Faults, FaultyMailbox
 from gradientmail_core.mailbox.store_workarounds import ListBeforeReadMailbox, ReadBackMailbox, SingleWriterMailbox
 
 __all__ = [
@@ -44,8 +42,6 @@ __all__ = [
     "CreateOutcome",
     "DirectoryMailbox",
     "Entry",
-    "Faults",
-    "FaultyMailbox",
     "ListBeforeReadMailbox",
     "Mailbox",
     "MemoryMailbox",
@@ -55,7 +51,6 @@ __all__ = [
     "RetryPolicy",
     "RetryingMailbox",
     "SingleWriterMailbox",
-    "ThrottledMailbox",
     "Usage",
     "open_mailbox",
     "probe_store",

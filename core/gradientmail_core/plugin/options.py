@@ -13,7 +13,6 @@ from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret
 from gradientmail_core.script_hosts.host_starter import HostStarter
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox
-from gradientmail_core.session.node_session import compare_protection
 from gradientmail_core.session.runtime.algorithm_dispatch import splits_by_default, with_budget
 from gradientmail_core.session.runtime.argument_checks import check_numbers
 from gradientmail_core.session.runtime.environment_variables import (
@@ -99,22 +98,15 @@ class TrainerOptions:
     """
 
     # Not a constructor, because a strategy passes its other arguments on to Lightning's.
-    def set_options(self, given: Mapping[str, Any] | None = None, **keywords: object) -> None:
+    def set_options(self, given: Mapping[str, Any]) -> None:
         """Check the arguments of an integration, and store them as attributes. The environment fills in missing ones.
 
         Args:
             given: The arguments by name, usually the constructor's ``locals()``.
-            **keywords: The arguments, if ``given`` is None. Those for data and evaluation may then be left out, and
-                keep their current values.
 
         Raises:
             ConfigurationError: An option can't work.
         """
-        if given is None:
-            defaults = {"buffers": None, "own_order": True, "max_batch_size": None, "evaluate": "auto"}
-            kept = {name: getattr(self, name, default) for name, default in defaults.items()}
-            given = {**kept, "tokens": None, "follow_run": getattr(self, "follows_run", True), **keywords}
-
         asked = read_variable(ENV_PREFIX + "EVALUATE") if given["evaluate"] == "auto" else None
         self.evaluate: str = asked.lower() if asked else given["evaluate"]
         check_data_options(tokens=given["tokens"], max_batch_size=given["max_batch_size"], evaluate=self.evaluate)
@@ -221,10 +213,6 @@ class SessionOptions(TrainerOptions):
     def make_session(self, *_: object, **__: object) -> Session:
         """Return the user's session, whatever the arguments."""
         return self._session
-
-    def compare_protection(self, secret: str | os.PathLike[str] | None, *, encrypt: bool) -> dict[str, bool]:
-        """Return, under the keys ``secret`` and ``encrypt``, whether the session lacks what that argument asks for."""
-        return compare_protection(self._session, secret, encrypt=encrypt)
 
 
 def check_data_options(*, tokens: object, max_batch_size: int | None, evaluate: str) -> None:

@@ -557,25 +557,20 @@ class Training:
             return self.node.get_job().ask(request)
         return once.ask(request, self._options.mailbox, self._options.run_connection.secret)
 
-    def leave(self, within: float | None = None) -> None:
+    def leave(self) -> None:
         """Wait for the rounds in flight, load the merged model, and leave the run. Does nothing outside of a run.
-
-        Args:
-            within: Leave within this many seconds, because the process is about to be ended. The node then only
-                publishes its last steps, and doesn't wait for evaluations.
 
         Raises:
             SessionFailed: The node has failed.
         """
-        if within is None:
-            self.conclude()
+        self.conclude()
         if self.node is not None and self._trainer is not None:
-            with self._trainer.waiting() if within is None else nullcontext():
-                if within is None and self.job is not None and not self._trainer.is_stopping():
+            with self._trainer.waiting():
+                if self.job is not None and not self._trainer.is_stopping():
                     self._conclude_log(self.job)
-                if within is None and self.node.is_joined and self.job is not None and self._route is not None:
+                if self.node.is_joined and self.job is not None and self._route is not None:
                     self._end_job(self._trainer, self.node, self.job)
-                self.node.close(within=within)
+                self.node.close()
         self._forget_run()
 
     def take_end(self) -> JobEnd | None:

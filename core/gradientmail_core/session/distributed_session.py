@@ -223,11 +223,6 @@ class DistributedSession(Session):
         """True after :meth:`close` or :meth:`abort`, or once the first process's session has ended."""
         return self._node.has_left or bool(self._shared["has_ended"])
 
-    @property
-    def is_waiting(self) -> bool:
-        """True on the first process while it waits for the store or for other nodes. Always False on the others."""
-        return self._node.session is not None and self._node.session.is_waiting
-
     mailbox_url = _from_leader("mailbox_url")
     splits_work = _from_leader("splits_work")
     global_step = _from_leader("global_step")

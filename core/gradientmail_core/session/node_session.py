@@ -19,7 +19,6 @@ from typing import Any, Final, Protocol, SupportsFloat, TypeVar, cast
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.session.admin.download import load_latest
 from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm, find_adopted
@@ -66,14 +65,6 @@ class StepPlan:
 def describe_overtaken(trained: int, last: int) -> str:
     """Return the message for a node that stops after ``trained`` steps, because the run has reached step ``last``."""
     return f"Faster nodes have taken the run to step {last:,}, so this one ends at its step {trained:,}."
-
-
-def compare_protection(session: Session, secret: str | os.PathLike[str] | None, *, encrypt: bool) -> dict[str, bool]:
-    """Return, under the keys ``secret`` and ``encrypt``, whether ``session`` lacks what that argument asks for."""
-    return {
-        "secret": secret is not None and resolve_secret(secret, {}) != session._secret,
-        "encrypt": encrypt and not session._encrypt,
-    }
 
 
 class NodeProcesses(Protocol):
@@ -306,16 +297,16 @@ class NodeSession:
         job = cast(SessionJob, self._session and self._session._get_job())  # only the leader uses it
         return lambda work: self._processes.run(lambda: work(job))
 
-    def close(self, *, within: float | None = None) -> None:
+    def close(self) -> None:
         """Wait for the rounds in flight, load the merged model, and leave the run. Safe to call twice.
 
-        All processes call this. With ``within``, it takes at most that many seconds, see :meth:`Session.close`.
+        All processes call this.
         """
         if self._has_left:
             return
         self._has_left = True
         if self._has_joined:
-            self.run_on_leader(lambda session: session.close(within=within))
+            self.run_on_leader(lambda session: session.close())
         self._processes.close()
 
     def expect_steps(self, steps: int, *, follows_run: bool = False) -> None:

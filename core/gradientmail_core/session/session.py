@@ -24,7 +24,8 @@ from gradientmail_core.adapters.data.order_per_node import OwnOrder
 from gradientmail_core.adapters.objects.script_object import list_script_objects
 from gradientmail_core.adapters.torch.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.global_batch import BatchPart
-from gradientmail_core.compat.deprecated import rename_variables
+from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
+from gradientmail_core.compat.tape.translation import translate_session_state
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
@@ -33,7 +34,6 @@ from gradientmail_core.events import Callback, Event, SettingsAdopted
 from gradientmail_core.job.checks import SplitWorkHint, check_splitting
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
-from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
@@ -219,6 +219,7 @@ class Session:
             return cast(Self, super().__new__(cls._for_several_processes))
         return super().__new__(cls)
 
+    @reject_misplaced_settings("Session")
     def __init__(
         self,
         model: object,
@@ -286,7 +287,7 @@ class Session:
             "remote_checkpoint_every": remote_checkpoint_every,
             "grace": grace,
         }
-        for sentence in find_ignored_variables(rename_variables(os.environ), algorithm, arguments):
+        for sentence in find_ignored_variables(os.environ, algorithm, arguments):
             logger.warning("%s", sentence)
 
         # Decide what the node is, and how it finds its run.
@@ -303,8 +304,6 @@ class Session:
             finder = RunFinder(mailbox, node, secret, lease_timeout, _tell, encrypt=encrypt)
             is_remote = remote_checkpoint is not None
             self._route = LoopRoute(finder, _tell, self, start_step, has_remote_checkpoint=is_remote)
-        self._secret = resolve_secret(secret, os.environ)
-        self._encrypt = encrypt
         self._plan = NodePlan(
             node=self.node,
             model=self._model,
@@ -727,7 +726,7 @@ class Session:
     @contextmanager
     def _pause_and_wait(self) -> Iterator[None]:
         """Pause the session in this context, and mark the thread as waiting, so that SIGTERM may interrupt it."""
-        with self.pause(), self._state.require_joined().waiting.marked():
+        with self.pause(), TERMINATION.interruptible_wait():
             yield
 
     @contextmanager
@@ -781,6 +780,7 @@ class Session:
             raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
         if state == STATE_WITHOUT_RUN:
             return
+        state = translate_session_state(state)
         self._switch_to_gossip(state)
         self._resuming.load_own_checkpoint(state)
         self._saved_run = state.get("run")
@@ -1070,14 +1070,6 @@ class Session:
     def _was_alone(self) -> bool:
         """Whether this node has heard of no other node in the run."""
         return self._engine.run_view.nodes.known.heartbeats.keys() <= {self.node}
-
-    @property
-    def is_waiting(self) -> bool:
-        """True while the session waits for the store or for other nodes.
-
-        A signal handler may raise an exception then; the model is never half written at that moment.
-        """
-        return self._state.waiting is not None and self._state.waiting.is_waiting
 
     @property
     def global_step(self) -> int:

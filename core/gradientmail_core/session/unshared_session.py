@@ -34,7 +34,6 @@ class UnsharedSession(Session):
 
     mailbox_url = ""
     splits_work = False
-    is_waiting = False
     rounds_seen = 0
     versions = ()
     merged_tokens = 0

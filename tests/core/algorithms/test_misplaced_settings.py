@@ -30,17 +30,12 @@ def construct(request, tmp_path):
 def test_error_names_the_place(construct, settings, place):
     with pytest.raises(gm.ConfigurationError) as error:
         construct(**settings)
-    assert f"algorithm={place}" in str(error.value) and isinstance(error.value, TypeError)
+    assert f"algorithm={place}" in str(error.value)
 
 
 def test_other_unknown_argument_is_a_plain_type_error(construct):
     with pytest.raises(TypeError, match="unexpected keyword argument 'colour'"):
         construct(colour="red")
-
-
-def test_flush_on_close_is_accepted(tmp_path):
-    with pytest.warns(DeprecationWarning, match="always publishes its last steps"):
-        gm.Session(ToyModel(), mailbox=tmp_path, flush_on_close=True)
 
 
 def test_timeout_is_lightnings(tmp_path):

@@ -15,7 +15,7 @@ from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.engine.run_opening import open_run
 from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated
-from gradientmail_core.mailbox import Faults, FaultyMailbox, RetryingMailbox
+from gradientmail_core.mailbox import RetryingMailbox
 from gradientmail_core.mailbox.base import Body, CreateOutcome
 from gradientmail_core.protocol.keys import MANIFEST, HeartbeatKey, creation_key
 from gradientmail_core.protocol.records import Claim
@@ -23,6 +23,7 @@ from gradientmail_core.tensors.schema import Schema, TensorSpec
 from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, create_test_run
+from tests.core.mailbox.simulated_faults import Faults, FaultyMailbox
 from tests.core.tools.sim.committed_parameters import read_committed_parameters
 
 

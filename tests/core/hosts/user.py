@@ -56,8 +56,7 @@ class User:
         (self.project / name).write_text(text)
 
     def run(self, *words, command="run", **variables):
-        # Every release has this path, and `scripts/store_runs.py` starts earlier ones through here.
-        return self.start(sys.executable, "-m", "gradientmail_core.cli.main", command, *words, **variables)
+        return self.start(sys.executable, "-m", "gradientmail_core.tools.cli.main", command, *words, **variables)
 
     def start(self, *words, **variables):
         """Start any command, in a process group of its own, as a shell does."""

@@ -9,18 +9,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 import pytest
 
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, MailboxUnavailable, PayloadTooLarge
-from gradientmail_core.mailbox import (
-    Body,
-    CreateOutcome,
-    Faults,
-    FaultyMailbox,
-    Mailbox,
-    RetryingMailbox,
-    RetryPolicy,
-    probe_store,
-)
+from gradientmail_core.mailbox import Body, CreateOutcome, Mailbox, RetryingMailbox, RetryPolicy, probe_store
 from gradientmail_core.protocol.create_once import AlreadyExists, Created, create_once
 from gradientmail_core.utils.clock import SystemClock
+from tests.core.mailbox.simulated_faults import Faults, FaultyMailbox
 
 Open = Callable[[], Mailbox]
 Scenario = Callable[[Open], Coroutine[None, None, None]]

@@ -11,13 +11,10 @@ import pytest
 
 from gradientmail_core.mailbox import (
     DirectoryMailbox,
-    Faults,
-    FaultyMailbox,
     Mailbox,
     MemoryMailbox,
     MeteredMailbox,
     RetryingMailbox,
-    ThrottledMailbox,
     open_mailbox,
 )
 from gradientmail_core.mailbox.nested import NestedMailbox
@@ -27,6 +24,7 @@ from gradientmail_core.utils.clock import SystemClock
 from tests.core.mailbox import contract
 from tests.core.mailbox.contract import Open, Scenario
 from tests.core.mailbox.servers import WEED, AzureServer, S3Server
+from tests.core.mailbox.simulated_faults import Faults, FaultyMailbox
 
 Wrap = Callable[[Mailbox], Mailbox]
 
@@ -92,7 +90,6 @@ MAILBOXES: dict[str, Callable[[pytest.FixtureRequest], Open]] = {
     "metered": wrapped(MeteredMailbox),
     "signed": wrapped(lambda mailbox: ProtectedMailbox(mailbox, SECRET, SystemClock())),
     "encrypted": wrapped(lambda mailbox: ProtectedMailbox(mailbox, SECRET, SystemClock(), encrypt=True)),
-    "throttled": wrapped(lambda inner: ThrottledMailbox(inner, SystemClock(), up=1e12, down=1e12)),
     "faultless": wrapped(lambda inner: FaultyMailbox(inner, SystemClock(), random.Random(0), Faults())),
     "retrying": wrapped(lambda inner: RetryingMailbox(inner, SystemClock(), random.Random(0))),
     "s3fs-seaweedfs": over_s3("seaweedfs", "s3fs"),

@@ -4,10 +4,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox import Mailbox, MemoryMailbox, ThrottledMailbox
+from gradientmail_core.mailbox import Mailbox, MemoryMailbox
 from gradientmail_core.mailbox.request_counter import LIST_PAGE_SIZE
-from gradientmail_core.mailbox.simulated_bandwidth import LIST_ENTRY_BYTES
 from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.core.mailbox.simulated_bandwidth import LIST_ENTRY_BYTES, ThrottledMailbox
 from tests.virtual import in_virtual_time
 
 

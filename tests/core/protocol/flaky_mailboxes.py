@@ -4,9 +4,10 @@ import random
 from typing import Any
 
 from gradientmail_core.errors import MailboxUnavailable
-from gradientmail_core.mailbox import Faults, FaultyMailbox, MemoryMailbox, RetryingMailbox
+from gradientmail_core.mailbox import MemoryMailbox, RetryingMailbox
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Mailbox
 from gradientmail_core.utils.clock import Clock
+from tests.core.mailbox.simulated_faults import Faults, FaultyMailbox
 
 
 def make_flaky(mailbox: Mailbox, clock: Clock, faults: Faults, seed: int = 0) -> Mailbox:

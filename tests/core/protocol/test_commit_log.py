@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.mailbox import Faults, MemoryMailbox, MeteredMailbox
+from gradientmail_core.mailbox import MemoryMailbox, MeteredMailbox
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.commit_log import (
     MAX_SLOTS,
@@ -25,6 +25,7 @@ from gradientmail_core.protocol.records import (
 )
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.utils.clock import Clock
+from tests.core.mailbox.simulated_faults import Faults
 from tests.core.protocol.flaky_mailboxes import Forgetful, make_flaky
 from tests.core.protocol.records import OTHER_RUN, ROUND, RUN
 

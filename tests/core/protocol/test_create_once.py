@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from gradientmail_core.errors import MailboxUnavailable
-from gradientmail_core.mailbox import Faults, MemoryMailbox, RetryingMailbox
+from gradientmail_core.mailbox import MemoryMailbox, RetryingMailbox
 from gradientmail_core.protocol.create_once import AlreadyExists, Created, bounded_get, create_once
 from gradientmail_core.utils.clock import Clock
+from tests.core.mailbox.simulated_faults import Faults
 from tests.core.protocol.flaky_mailboxes import Forgetful, LosesAnswers, make_flaky
 
 

@@ -661,32 +661,25 @@ def test_state_of_another_run_is_ignored() -> None:
 
 
 def test_signal_handler_may_interrupt_a_wait() -> None:
-    waits: list[bool] = []
-    session = gm.Session(network(), mailbox=gm.MemoryMailbox(), algorithm=BARRIER, min_nodes=2, callbacks=[])
+    sender = threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGTERM))
+
+    def send_when_it_waits(event: gm.Event) -> None:
+        if isinstance(event, NodeWaiting) and sender.ident is None:
+            sender.start()
 
     def handler(number: int, frame: object) -> None:
-        waits.append(session.is_waiting)
-        if session.is_waiting:
-            raise SystemExit(143)
+        raise SystemExit(143)
 
-    def send_until_it_waits() -> None:
-        for _ in range(200):
-            time.sleep(0.3)
-            if any(waits):
-                return
-            os.kill(os.getpid(), signal.SIGTERM)
-
+    options = {"algorithm": BARRIER, "min_nodes": 2, "callbacks": [send_when_it_waits]}
+    session = gm.Session(network(), mailbox=gm.MemoryMailbox(), **options)
     previous = signal.signal(signal.SIGTERM, handler)
-    timer = threading.Thread(target=send_until_it_waits)
-    timer.start()
     try:
-        assert not session.is_waiting
         with pytest.raises(SystemExit):
             session.join()
     finally:
-        timer.join()
+        sender.cancel()
         signal.signal(signal.SIGTERM, previous)
-    assert waits and not session.is_waiting
+    assert session.has_ended
 
 
 def test_single_node_has_the_whole_batch() -> None:
@@ -707,7 +700,7 @@ def test_metrics_are_plain_numbers() -> None:
 def test_status_before_joining() -> None:
     session = gm.Session(network(), mailbox=gm.MemoryMailbox(), algorithm=gm.DiLoCo(), callbacks=[])
     assert (session.rounds_seen, session.merged_tokens, session.global_step, session.versions) == (0, 0, 0, ())
-    assert not session.is_joined and not session.has_ended and not session.is_waiting
+    assert not session.is_joined and not session.has_ended
     assert session.metrics()["live_nodes"] == 0
 
 

@@ -15,7 +15,6 @@ from mlx.utils import tree_flatten, tree_unflatten
 
 from gradientmail_core.adapters.mlx.parameter_selection import Tree, trainer_arrays
 from gradientmail_core.adapters.mlx.step_scaling import without_scaling
-from gradientmail_core.compat.old_members import keep_old_members
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
@@ -32,7 +31,6 @@ class PlainStateful(Protocol):
         ...
 
 
-@keep_old_members
 class MlxCheckpoint:
     """Saves and loads an MLX training state, for ``Session(remote_checkpoint=...)``.
 

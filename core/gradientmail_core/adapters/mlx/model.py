@@ -38,7 +38,6 @@ from gradientmail_core.adapters.mlx.parameter_selection import (
     select_arrays,
 )
 from gradientmail_core.adapters.mlx.peft_view import choose_peft_names, rename_schema
-from gradientmail_core.compat.old_members import keep_old_members
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description_record import Description, FrozenTensor
 from gradientmail_core.protocol.model_output import ModelOutput
@@ -56,7 +55,6 @@ HostArray: TypeAlias = NDArray[np.generic]
 _CHUNK_ELEMENTS: Final = 1 << 22
 
 
-@keep_old_members
 class MlxModel:
     """Copies the trainable parameters of an MLX module to flat arrays and back, so that nodes can merge them.
 
@@ -139,12 +137,6 @@ class MlxModel:
         unchanged = {name: tensor for name, tensor in self.description.frozen.items() if names[name].name == name}
         renamed = [location for location in self._frozen if location.name not in unchanged]
         return unchanged | describe_tensors([self._make_hashed(location, names[location.name]) for location in renamed])
-
-    @property
-    def aliases(self) -> Mapping[str, tuple[str, ...]]:
-        """The other names of each tied parameter."""
-        tied = {name: locations for name, locations in self._trainable.items() if len(locations) > 1}
-        return {name: tuple(location.name for location in locations[1:]) for name, locations in tied.items()}
 
     def array(self, name: str) -> mx.array:
         """Return the current array of the merged parameter or running statistic with this MLX name."""

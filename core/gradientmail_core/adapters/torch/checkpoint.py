@@ -16,7 +16,6 @@ from torch import Tensor
 from gradientmail_core.adapters.description.torch_fingerprint import wraps_tensors
 from gradientmail_core.adapters.torch.deepspeed import is_managed
 from gradientmail_core.adapters.torch.device_copies import copy_to_host, overwrite
-from gradientmail_core.compat.old_members import keep_old_members
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
@@ -41,7 +40,6 @@ class Stateful(Protocol):
         ...
 
 
-@keep_old_members
 class TorchCheckpoint:
     """Saves and loads a PyTorch training state, for ``Session(remote_checkpoint=...)``.
 

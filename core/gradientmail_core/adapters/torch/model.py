@@ -49,7 +49,6 @@ from gradientmail_core.adapters.torch.schedule_free import ScheduleFreeViews
 from gradientmail_core.adapters.torch.shards import gather, is_sharded_parameter, shape_of, without_repetition
 from gradientmail_core.adapters.torch.staging import STAGING_ELEMENTS
 from gradientmail_core.adapters.torch.undone_merges import WriteWatch
-from gradientmail_core.compat.old_members import keep_old_members
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.model_output import ModelOutput
@@ -94,7 +93,6 @@ class _PieceGroup(NamedTuple):
     span: slice
 
 
-@keep_old_members
 class TorchModel:
     """Copies the trainable parameters of a PyTorch module to flat arrays and back, so that nodes can merge them.
 
@@ -104,8 +102,6 @@ class TorchModel:
 
     Args:
         module: The model, with or without wrappers such as DDP.
-        strip_attribute: Whether to remove the attribute that contains all trainable parameters from their names. By
-            default this is done only for Lightning modules.
         buffers: ``"statistics"`` averages the running statistics of BatchNorm and similar layers over all nodes.
             ``"mean"`` averages all floating-point buffers. With ``"local"``, each node keeps its own. All nodes must
             use the same setting.
@@ -123,7 +119,6 @@ class TorchModel:
         self,
         module: nn.Module,
         *,
-        strip_attribute: bool | None = None,
         buffers: BufferMode = DEFAULT_BUFFERS,
         trained: Collection[str] = (),
         optimizers: Sequence[torch.optim.Optimizer] | None = (),
@@ -134,7 +129,7 @@ class TorchModel:
         root = unwrap(module)
         self.module = module
         self.root = root
-        self._strips_attribute = is_a(root, "LightningModule") if strip_attribute is None else strip_attribute
+        self._strips_attribute = is_a(root, "LightningModule")
         self._tracked_optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
         self._optimizers = ModelOptimizers(module, _ask_trainer)
         self._copies = FragmentCopies()
@@ -234,11 +229,6 @@ class TorchModel:
     def fingerprint(self) -> str | None:
         """Fingerprint of the merged parameters. Takes as long as :attr:`frozen_fingerprint`."""
         return fingerprint([(tensor.name, tensor.parameter) for tensor in self._trainable.values()])
-
-    @property
-    def aliases(self) -> Mapping[str, tuple[str, ...]]:
-        """The other names of each tied parameter."""
-        return {name: tensor.aliases for name, tensor in self._trainable.items() if tensor.aliases}
 
     @property
     def unmerged_buffers(self) -> list[str]:

@@ -34,13 +34,12 @@ EMBEDDINGS: Final = (nn.Embedding, nn.EmbeddingBag)
 
 @dataclass(frozen=True, slots=True)
 class ModelTensor:
-    """A tensor of the model: its name, its other names if it is tied, and all its locations.
+    """A tensor of the model: its name, and all its locations, of which a tied one has several.
 
     The parameter is looked up at each use, because functions like ``fully_shard`` and ``to_empty`` replace it.
     """
 
     name: str
-    aliases: tuple[str, ...]
     locations: tuple[TensorLocation, ...]
 
     @property
@@ -92,7 +91,7 @@ def name_outside(tensors: Sequence[Tensor]) -> list[ModelTensor]:
     owner._parameters.update(
         {f"{OUTSIDE_MODEL}{index}": cast(nn.Parameter, tensor) for index, tensor in enumerate(tensors)}
     )
-    return [ModelTensor(name, (), (TensorLocation(name, owner, name),)) for name in owner._parameters]
+    return [ModelTensor(name, (TensorLocation(name, owner, name),)) for name in owner._parameters]
 
 
 def collect_buffers(module: nn.Module, attribute: str | None, mode: BufferMode) -> list[ModelTensor]:
@@ -126,15 +125,14 @@ def _make_tie_key(parameter: nn.Parameter) -> object:
 
 
 def _name_tensor(group: Sequence[TensorLocation], attribute: str | None) -> ModelTensor:
-    """Combine the locations of one tensor into a :class:`ModelTensor`, and choose its name and aliases.
+    """Combine the locations of one tensor into a :class:`ModelTensor`, and choose its name.
 
-    A location inside the top-level ``attribute`` is preferred, and ``attribute`` is removed from the names. Then a
+    A location inside the top-level ``attribute`` is preferred, and ``attribute`` is removed from the name. Then a
     location in an embedding wins, and then the first in alphabetical order.
     """
     inside = [location for location in group if attribute is None or location.path.startswith(f"{attribute}.")]
     ordered = sorted(inside or group, key=lambda location: (not isinstance(location.owner, EMBEDDINGS), location.path))
-    paths = list(dict.fromkeys(strip_attribute_prefix(attribute, location.path) for location in ordered))
-    return ModelTensor(paths[0], tuple(paths[1:]), tuple(ordered))
+    return ModelTensor(strip_attribute_prefix(attribute, ordered[0].path), tuple(ordered))
 
 
 def refuse_unusable_module(module: nn.Module) -> None:

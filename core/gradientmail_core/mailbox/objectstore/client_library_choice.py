@@ -4,7 +4,6 @@ import importlib.util
 from dataclasses import replace
 from functools import partial
 
-from gradientmail_core.compat.old_members import keep_old_members
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.objectstore.google_credentials import OBSTORE_KINDS, read_credentials_kind
 from gradientmail_core.mailbox.objectstore.object_mailbox import ObjectMailbox, Transport
@@ -31,7 +30,6 @@ from gradientmail_core.mailbox.urls import (
 from gradientmail_core.utils.user_text import read_variable
 
 
-@keep_old_members
 class S3Mailbox(ObjectMailbox):
     """A prefix of a bucket on Amazon S3 or an S3-compatible store.
 
@@ -78,10 +76,10 @@ class S3Mailbox(ObjectMailbox):
         )
 
     @classmethod
-    def from_location(cls, location: S3Location, credential_provider: CredentialProvider | None = None) -> "S3Mailbox":
+    def from_location(cls, location: S3Location) -> "S3Mailbox":
         """Open the S3 mailbox at ``location``, which holds the settings that were parsed from a URL."""
         mailbox = cls.__new__(cls)
-        mailbox._open(location, credential_provider)
+        mailbox._open(location, None)
         return mailbox
 
     def _open(self, location: S3Location, provider: CredentialProvider | None) -> None:

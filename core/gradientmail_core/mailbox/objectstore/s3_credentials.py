@@ -14,7 +14,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TypeAlias
 
-from gradientmail_core.compat.old_members import keep_old_members
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, MailboxUnavailable
 from gradientmail_core.utils.user_text import clean_text, read_variable
 
@@ -22,7 +21,6 @@ RENEW_BEFORE = timedelta(minutes=2)
 REREAD_INTERVAL = timedelta(minutes=12)  # of credentials from AWS's configuration
 
 
-@keep_old_members
 @dataclass(frozen=True, slots=True)
 class Credentials:
     """An S3 access key. ``expires_at`` needs a time zone; None means that the key doesn't expire."""

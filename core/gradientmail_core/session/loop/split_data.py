@@ -723,7 +723,7 @@ class SplitData(Generic[T]):
             )
         objects = LoopObjects(driver, self._objects, self._job.ranks)
         state = LoopState(driver, names, self._variables, followers.schedules, self._files, objects)
-        # Loops written for earlier releases use none of these arguments, nor epochs(). They get no untrained batch.
+        # A loop with none of these arguments, and without epochs(), may not check is_mine. It gets no untrained batch.
         may_lag = (keeps_state or names.counter is not None or bool(objects)) and self._evaluator is None
         self._loop = LoopSteps(
             driver,

@@ -2,8 +2,7 @@
 
 import math
 import threading
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine
 from typing import TypeVar
 
 from gradientmail_core.engine.learner_interface import LearnerInterface
@@ -25,7 +24,7 @@ def next_report(waited: float) -> float:
 
 
 class Waiting:
-    """Lets the training thread wait for the node's engine thread, and tracks when a signal may interrupt it.
+    """Lets the training thread wait for the node's engine thread, so that SIGTERM may interrupt the wait.
 
     A session creates it when it begins to join. Only :meth:`wake` may be called on other threads.
 
@@ -39,24 +38,12 @@ class Waiting:
         self._parts = parts
         self._raise_failure = raise_failure
         self._wakeup = threading.Event()
-        self.is_waiting = False
-        """True while an exception from a signal handler does no harm."""
         self.is_model_torn = False
         """True while the model is being written, and for good if that was interrupted. Then it is never published."""
 
     def wake(self) -> None:
         """Wake the training thread if it is waiting in :meth:`wait_for_news`. Any thread may call this."""
         self._wakeup.set()
-
-    @contextmanager
-    def marked(self) -> Iterator[None]:
-        """Mark the training thread as only waiting. Within this context, SIGTERM may raise ``SystemExit`` at once."""
-        self.is_waiting = True
-        try:
-            with TERMINATION.interruptible_wait():
-                yield
-        finally:
-            self.is_waiting = False
 
     def update_model(self, update: Callable[[], T]) -> T:
         """Call ``update``, which may write into the model, and return its result.
@@ -70,7 +57,7 @@ class Waiting:
 
     def run(self, work: Coroutine[object, None, T]) -> T:
         """Run ``work`` on the engine thread, and wait for its result. SIGTERM may interrupt the wait."""
-        with self.marked():
+        with TERMINATION.interruptible_wait():
             return self.loop.run(work)
 
     def wait_for_news(self, learner: LearnerInterface) -> bool:
@@ -78,7 +65,7 @@ class Waiting:
 
         Returns True if parameters were written. Raises if the node has failed.
         """
-        with self.marked():
+        with TERMINATION.interruptible_wait():
             self._wakeup.wait(PAUSED.floor)  # merges and failures end this at once; a finished upload does not
         self._wakeup.clear()
         self._raise_failure()

@@ -8,7 +8,6 @@ from typing import Final
 
 from cyclopts import App, CycloptsError, Parameter
 
-from gradientmail_core.compat.deprecated import rename_flags
 from gradientmail_core.errors import GradientMailError
 
 FAILED = 1
@@ -76,7 +75,8 @@ def run_command(arguments: Sequence[str]) -> int:
         name = arguments[0]
         app[name].usage = f"Usage: gradientmail {name} {BEFORE_COMMAND[name]} -- COMMAND"
         arguments = _pack_command(arguments)
-    arguments = rename_flags(" ".join(["gradientmail", *arguments[:1]]), arguments)
+    elif arguments and arguments[0] == "export":
+        arguments = _move_config_folder(list(arguments))
     result = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
     return result if isinstance(result, int) else 0
 
@@ -90,6 +90,19 @@ def _pack_command(arguments: Sequence[str]) -> Sequence[str]:
         return [arguments[0], *{"-h", "--help"}.intersection(arguments)]  # the command then explains the dashes
     dashes = arguments.index("--")
     return [*arguments[:dashes], f"--command= {shlex.join(arguments[dashes + 1 :])}"]
+
+
+def _move_config_folder(arguments: list[str]) -> list[str]:
+    """Return the arguments of ``gradientmail export`` with ``--hf FOLDER`` moved to the end, before any ``--``.
+
+    The flag's value is optional, so the parser would take a URL after it for a second value.
+    """
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    for index, argument in enumerate(arguments[: end - 1]):
+        if argument.partition("=")[0] == "--hf" and not arguments[index + 1].startswith("-"):
+            stop = index + (2 if argument == "--hf" else 1)
+            return arguments[:index] + arguments[stop:end] + arguments[index:stop] + arguments[end:]
+    return arguments
 
 
 def main() -> int:

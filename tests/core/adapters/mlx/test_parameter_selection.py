@@ -26,7 +26,6 @@ def test_tied_weight_is_merged_once_and_stays_tied():
     model = MlxModel(gpt)
     names = [tensor.name for tensor in model.schema.tensors]
     assert "lm_head.weight" in names and "wte.weight" not in names
-    assert model.aliases == {"lm_head.weight": ("wte.weight",)}
     model.write(whole(model), make_values(model))
     assert gpt.lm_head is gpt.wte
     assert np.array_equal(read(model), make_values(model))

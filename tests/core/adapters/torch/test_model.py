@@ -96,7 +96,6 @@ def test_lightning_attribute_is_removed_from_names():
     assert TorchModel(torch.compile(lightning)).schema == TorchModel(Gpt()).schema
     lightning.teacher = Gpt().requires_grad_(False)
     assert TorchModel(lightning).schema == TorchModel(Gpt()).schema
-    assert TorchModel(lightning, strip_attribute=False).schema.tensors[0].name.startswith("net.")
 
 
 def test_lightning_module_with_two_models_keeps_names():

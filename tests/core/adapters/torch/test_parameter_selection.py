@@ -14,7 +14,6 @@ def test_tied_weight_has_the_embeddings_name(head_first):
     assert [
         tensor.name for tensor in model.schema.tensors if tensor.shape == (16, 4) and "blocks" not in tensor.name
     ] == ["wte.weight"]
-    assert model.aliases == {"wte.weight": ("lm_head.weight",)}
     assert model.schema == TorchModel(Gpt()).schema
     assert model.schema.digest != TorchModel(Gpt(tied=False)).schema.digest
 

@@ -23,14 +23,11 @@ from gradientmail_core.errors import (
 from gradientmail_core.mailbox import (
     CreateOutcome,
     DirectoryMailbox,
-    Faults,
-    FaultyMailbox,
     Mailbox,
     MemoryMailbox,
     MeteredMailbox,
     RetryingMailbox,
     RetryPolicy,
-    ThrottledMailbox,
     open_mailbox,
     probe_store,
 )
@@ -48,6 +45,7 @@ from tests.core.mailbox.objectstore.scripted import (
     scripted,
 )
 from tests.core.mailbox.providers import Bucket, Profile
+from tests.core.mailbox.simulated_faults import Faults, FaultyMailbox
 
 BACKENDS: tuple[Backend, ...] = ("s3fs", "obstore")
 both = pytest.mark.parametrize("backend", BACKENDS)
@@ -252,7 +250,7 @@ async def test_credentials_are_never_shown(
             except MailboxError as error:
                 shown.extend([repr(error), str(error), repr(error.__cause__), repr(error.__context__)])
         clock, seeded = SystemClock(), random.Random(0)
-        shown.extend(map(repr, (MeteredMailbox(mailbox), ThrottledMailbox(mailbox, clock))))
+        shown.append(repr(MeteredMailbox(mailbox)))
         shown.extend(
             map(repr, (RetryingMailbox(mailbox, clock, seeded), FaultyMailbox(mailbox, clock, seeded, Faults())))
         )
