@@ -27,6 +27,7 @@ from gradientmail_core.protocol import gossip_records, job_records, keys, patter
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.copy_records import copy_record_key, encode_copy_record
 from gradientmail_core.protocol.description_record import Description
+from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.log_reports import Count, NodeLog, Report, report_key
 from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers
 from gradientmail_core.protocol.model_files import (
@@ -186,7 +187,8 @@ def write_format_2():
     model.bias.requires_grad_(False)
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(model, mailbox=folder, algorithm=gm.FactoredGossip(fragments=1), callbacks=()).join().close()
-        yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
+        manifest = records.parse_manifest((Path(folder) / keys.MANIFEST).read_bytes())
+        yield from _list_content(keys.MANIFEST, replace(manifest, format=2).encode())
         (path,) = (Path(folder) / "descriptions").iterdir()
         yield "key descriptions/RUN.json"
         yield from list_fields("description", json.loads(path.read_bytes()))
@@ -222,7 +224,7 @@ def write_format_4():
     yield from (f"format of a round {codec}" for codec in default_codec.FORMATS)
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(1024, 1024), mailbox=folder, callbacks=()).join().close()
-        body = (Path(folder) / keys.MANIFEST).read_bytes()
+        body = replace(records.parse_manifest((Path(folder) / keys.MANIFEST).read_bytes()), format=4).encode()
         yield from (*_list_content(keys.MANIFEST, body), *list_fields("base", json.loads(body)["base"]))
 
 
@@ -309,12 +311,12 @@ def write_format_11():
 
 
 def write_format_12():
-    yield from ("fence.fence_12", f"assignment has format {records.JOB_FORMAT}")
+    yield from ("fence.fence_12", "assignment has format 12")
     yield from list_fields("algorithm.preset", gm.DiLoCo.streaming().shared_settings()["preset"])
     yield from list_fields("Mean", gm.Mean().settings())
     description = Description(lora_scales={"LAYER": 2.0}, output=ModelOutput((0,), ((0.5,),), 0.01))
     yield from list_fields("description", json.loads(description.encode()))
-    manifest = replace(records.parse_manifest(_write_job_manifest()), is_mlx_adapter=True)
+    manifest = replace(records.parse_manifest(_write_job_manifest()), format=12, is_mlx_adapter=True)
     yield from _list_content(keys.MANIFEST, manifest.encode())
     yield from (f"trainer.{name}" for name in TrainerProfile.__slots__)
     yield f"trainer.tokens {probe_tokens([list(range(10))])}"
@@ -324,6 +326,11 @@ def write_format_12():
     yield f"key {report_key(0)}"
     report = Report("a", "0", 1, 1, logs=(NodeLog(1, "", {}),), counts=(Count(0, 1, {}),))
     yield from list_fields("report", json.loads(report.encode()))
+
+
+def write_format_13():
+    yield from ("fence.fence_13", f"assignment has format {NEWEST_FORMAT}")
+    yield from _list_content(keys.MANIFEST, _write_job_manifest())
 
 
 def _write_job_manifest():
@@ -345,6 +352,7 @@ WRITERS = {
     10: write_format_10,
     11: write_format_11,
     12: write_format_12,
+    13: write_format_13,
 }
 LINK_FIELDS = "assignment.holders[].slow_speed", "assignment.holders[].transfer_seconds"
 SINCE_FORMAT_10 = "measures.overlap", "measures.redundant", "rate.momentum"

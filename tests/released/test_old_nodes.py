@@ -41,6 +41,7 @@ def train(mailbox, node, kind, on_step=lambda: None):
         ("387cbfd", "stream"),
         ("be0e48f", "list"),
         ("c0d830a7", "list"),
+        ("ca2b53d0", "list"),
         pytest.param("e51214f", "list", marks=pytest.mark.soak),
     ],
 )
@@ -75,7 +76,7 @@ def test_old_node_is_kept_out(commit, kind, tmp_path):
     gm.Session(torch.nn.Linear(1, 1), mailbox=tmp_path / "new", split_work=True, **OPTIONS).join().close()
     for run in (mailbox, tmp_path / "new"):
         again = subprocess.run([sys.executable, __file__, run, "old", kind], check=False, **options)
-        assert again.returncode and "has format 12" in again.stdout and "0.10.0 or newer" in again.stdout
+        assert again.returncode and "has format 13" in again.stdout and "0.11.0 or newer" in again.stdout
 
 
 if __name__ == "__main__":

@@ -52,11 +52,11 @@ def test_stored_job_is_finished(commit, trainer, checkpoint, tmp_path):
     assert find_missing_samples(mailbox) == []
     old, new = json.loads(manifest), json.loads((mailbox / "manifest.json").read_text())
     changed = {
-        "format": 12,
-        "readable_since": "0.10.0",
+        "format": 13,
+        "readable_since": "0.11.0",
         "origin": {"format": old["format"], "digest": digest(manifest)},
     }
-    assert new == {"base": [], "splits_work": True} | old | (changed if old["format"] < 12 else {})
+    assert new == {"base": [], "splits_work": True} | old | changed
 
 
 def read_scores(mailbox):
@@ -100,6 +100,6 @@ def test_commands_work_before_and_after_the_upgrade(commit, is_upgraded, tmp_pat
     step = job_program.STEPS - len(missing) // job_program.BATCH
     assert run_command(["fork", str(mailbox), str(fork), "--step", str(step)]) == 0
     formats = [json.loads((run / "manifest.json").read_text())["format"] for run in (mailbox, fork)]
-    assert (formats[0] == 12, formats[1]) == (is_upgraded or commit == "ca2b53d0", 12)
+    assert (formats[0] == 13, formats[1]) == (is_upgraded, 13)
     job_program.train("plain", fork, "new", lambda samples, *_: trained.extend(samples), seed=1)
     assert sorted(trained) == missing

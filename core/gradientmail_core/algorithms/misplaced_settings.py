@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 def reject_misplaced_settings(owner: str, *passed_on: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Return a decorator that raises :class:`ConfigurationError` for unknown keywords that an algorithm takes.
+    """Return a decorator that applies :func:`check_misplaced_settings` to the keywords of each call.
 
     Args:
         owner: The name of the decorated class or function, for the message.
@@ -27,8 +27,7 @@ def reject_misplaced_settings(owner: str, *passed_on: str) -> Callable[[Callable
 
         @functools.wraps(function)
         def call(*values: P.args, **keywords: P.kwargs) -> T:
-            if unknown := keywords.keys() - known:
-                _check_keywords(owner, unknown)
+            check_misplaced_settings(owner, keywords.keys() - known)
             return function(*values, **keywords)
 
         return call
@@ -36,7 +35,10 @@ def reject_misplaced_settings(owner: str, *passed_on: str) -> Callable[[Callable
     return decorate
 
 
-def _check_keywords(owner: str, unknown: Collection[str]) -> None:
+def check_misplaced_settings(owner: str, unknown: Collection[str]) -> None:
+    """Raise :class:`ConfigurationError` if any of the ``unknown`` keywords that ``owner`` got is an algorithm's."""
+    if not unknown:
+        return
     by_algorithm = {
         cls.__name__: sorted(inspect.signature(cls.__init__).parameters.keys() & {*unknown})
         for cls in (DiLoCo, FactoredGossip)

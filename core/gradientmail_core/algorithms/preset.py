@@ -10,8 +10,6 @@ from gradientmail_core.errors import ConfigurationError
 
 NODE_FIELDS: Final = ("in_flight", "overlap_steps", "follow", "alignment", "stale", "error_feedback")
 """Settings that may differ between nodes, but are part of a published algorithm."""
-PRESET_FORMAT: Final = 12
-"""The first stored format whose readers know presets, and their merge ``Mean``."""
 
 
 @dataclass(frozen=True)
@@ -30,12 +28,6 @@ class Preset:
     def settings(self) -> Settings:
         """Return plain JSON that :func:`parse_preset` accepts."""
         return {"name": self.name} | {name: store_setting(value) for name, value in self.node_settings.items()}
-
-
-def needs_preset_format(algorithm: Mapping[str, object]) -> bool:
-    """Return whether a run's stored settings have a preset or the merge ``Mean``, which older releases can't read."""
-    merge = algorithm.get("merge")
-    return "preset" in algorithm or (isinstance(merge, dict) and merge.get("name") == "Mean")
 
 
 def parse_preset(algorithm: Mapping[str, object]) -> Preset | None:

@@ -19,10 +19,11 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.create_once import Created, create_once
+from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, find_newer_assignment
 from gradientmail_core.protocol.keys import BLOBS, LIVE, MANIFEST, HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.order_records import ORDERS, agree_on_bytes
-from gradientmail_core.protocol.records import JOB_FORMAT, STEPS_FORMAT, Manifest, Origin, digest
+from gradientmail_core.protocol.records import STEPS_FORMAT, Manifest, Origin, digest
 from gradientmail_core.protocol.step_sets import NO_STEPS
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.utils.limits import MAX_WHOLE
@@ -43,11 +44,11 @@ async def upgrade_job(host: Host, found: FoundRun) -> None:
         RunMismatch: Before any change, if old nodes still work on the job, or if this node has only an invitation.
     """
     manifest = found.manifest
-    if not manifest.splits_work or manifest.format == JOB_FORMAT:
+    if not manifest.splits_work or manifest.format == NEWEST_FORMAT:
         return
     running = await _find_running_nodes(host)
     latest = await find_run(host) or found
-    if latest.manifest.format == JOB_FORMAT:  # another node has upgraded meanwhile, so the running nodes are new
+    if latest.manifest.format == NEWEST_FORMAT:  # another node has upgraded meanwhile, so the running nodes are new
         return
     needed = f"The job at {host.mailbox.url} has format {manifest.format} and needs an upgrade"
     if running:
@@ -58,13 +59,13 @@ async def upgrade_job(host: Host, found: FoundRun) -> None:
     if not host.can_commit(host.node):
         raise RunMismatch(f"{needed}, which an invitation doesn't allow.", "Start a machine with the secret first.")
 
-    host.emit(NodeWaiting(f"upgrading the job to format {JOB_FORMAT}: earlier versions can't open it any more"))
+    host.emit(NodeWaiting(f"upgrading the job to format {NEWEST_FORMAT}: earlier versions can't open it any more"))
     assignment = await _write_fence(host, manifest)
     if assignment is not None:
         async for key, body in convert_sample_orders(host, manifest, assignment.job):
             await host.mailbox.put(key, body)
     origin = manifest.origin or Origin(manifest.format, found.digest)
-    await host.mailbox.put(MANIFEST, replace(manifest, format=JOB_FORMAT, origin=origin).encode())
+    await host.mailbox.put(MANIFEST, replace(manifest, format=NEWEST_FORMAT, origin=origin).encode())
 
 
 async def _find_running_nodes(host: Host) -> list[str]:
@@ -112,7 +113,7 @@ async def _write_fence(host: Host, manifest: Manifest) -> Assignment | None:
         The last valid assignment (the record of which node holds which steps) before the fence, or None.
     """
     run = manifest.run
-    mark = "fence" if manifest.format < SKIPS_FENCES else f"fence_{JOB_FORMAT}"
+    mark = "fence" if manifest.format < SKIPS_FENCES else f"fence_{NEWEST_FORMAT}"
     other_job = Assignment(run, "0", Job(MAX_WHOLE, samples=1), NO_STEPS, NO_STEPS)
     fence = canonical_json(json.loads(other_job.encode()) | {"format": STEPS_FORMAT, mark: True})
     while True:

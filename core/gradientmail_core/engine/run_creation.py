@@ -8,8 +8,6 @@ is never replaced, so a node that starts late can't overwrite what the run has t
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.preset import PRESET_FORMAT, needs_preset_format
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
 from gradientmail_core.engine.initial_model_transfer import HeldPart, delete_unused_base, store_initial_parameters
 from gradientmail_core.engine.lost_objects import read_until_lost
@@ -22,22 +20,12 @@ from gradientmail_core.events import NodeWaiting, RunCreated
 from gradientmail_core.mailbox.conditional_write_probe import StartTask
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description_record import description_key
+from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.keys import MANIFEST, creation_key
 from gradientmail_core.protocol.model_files import model_files_key
-from gradientmail_core.protocol.records import (
-    DESCRIBED_FORMAT,
-    FILES_FORMAT,
-    JOB_FORMAT,
-    LEAN_FORMAT,
-    MAX_MANIFEST_BYTES,
-    MIXED_FORMAT,
-    Claim,
-    Manifest,
-    digest,
-    parse_claim,
-)
+from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Claim, Manifest, digest, parse_claim
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.kernels import is_finite
 from gradientmail_core.tensors.model import FlatArray
@@ -106,7 +94,7 @@ async def create_run(
         parameters=sections,
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
-        format=_choose_format(host, settings, model),
+        format=NEWEST_FORMAT,
         base=base,
         splits_work=host.splits_work,
         is_mlx_adapter=model is not None and model.view is not None,
@@ -192,20 +180,6 @@ async def _probe_or_release_claim(host: Host, claim_key: str, start_task: StartT
     except MailboxError:
         await host.mailbox.delete(claim_key)
         raise
-
-
-def _choose_format(host: Host, settings: AlgorithmSettings, model: JoiningModel | None) -> int:
-    """Return the oldest storage format that has all that the new run needs, so that older versions can join."""
-    needed = [DESCRIBED_FORMAT]
-    if isinstance(settings, DiLoCo):
-        needed.append(JOB_FORMAT if host.splits_work else LEAN_FORMAT)
-    if needs_preset_format(settings.shared_settings()):
-        needed.append(PRESET_FORMAT)
-    if model is not None and model.files:
-        needed.append(FILES_FORMAT)
-    if model is not None and (model.view or model.description.lora_scales or model.description.output):
-        needed.append(MIXED_FORMAT)
-    return max(needed)
 
 
 async def _wait_for_syncer(host: Host, syncer: str) -> FoundRun:

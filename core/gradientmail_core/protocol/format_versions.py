@@ -4,6 +4,7 @@ A run has the format number that is in its manifest. If you change a key, a fiel
 here. Old nodes then stop before they write, instead of taking new records for damaged ones.
 
 This is what each format added, with a git commit that writes it. Formats 3 and 5 to 10 are only for jobs.
+Every new run has the newest format.
 
 * tape (c57d8d8): its commits are under ``tape/``. See ``is_tape_manifest``.
 * 1 (985eea5): the protocol without the additions below. Nodes compare only the names and shapes of the trained
@@ -24,10 +25,11 @@ This is what each format added, with a git commit that writes it. Formats 3 and 
   ``identity.evidence`` and ``instead_of`` in trainings; ``failures`` and ``skipped_steps`` in checks; ``unmoved`` and
   ``skipped_steps`` in snapshots; ``steps_on_rest`` in the step shape; ``untimed_steps`` in verdicts; digests of streams
   and held-out data without computed fields.
-* 12: PEFT's names and shapes for mlx-lm's adapters, with ``is_mlx_adapter`` in the manifest; ``output`` and
+* 12 (ca2b53d0): PEFT's names and shapes for mlx-lm's adapters, with ``is_mlx_adapter`` in the manifest; ``output`` and
   ``lora_scales`` in the description; a run's preset, and the merge ``Mean``; the agreements between frameworks; all
   options, ``paths``, ``adapter`` and ``is_guest`` in trainings; ``job/reports/``; a loop's objects; checksums of
   deltas and changes, without a secret; ``slow_speed`` and ``transfer_seconds`` in assignments.
+* 13: ``start`` and ``is_removed`` in trainings, ``job/stopped``, and claims of ``job/once/`` for each training.
 """
 
 import re
@@ -51,8 +53,12 @@ FORMATS: Final[Mapping[int, str]] = {
     10: "0.8.0",
     11: "0.9.0",
     12: "0.10.0",
+    13: "0.11.0",
 }
 """The formats that this version reads, each with the first version of the library that does."""
+
+NEWEST_FORMAT: Final = max(FORMATS)
+"""The format of every new run, and of a job's assignments. ``compat/job_upgrade.py`` converts older jobs."""
 
 READABLE_SINCE: Final = "readable_since"
 """The manifest's field for the first version of the library that reads the run.

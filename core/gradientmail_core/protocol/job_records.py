@@ -10,9 +10,10 @@ Created once and never changed::
 from dataclasses import dataclass
 
 from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.protocol.format_versions import FORMATS, NEWEST_FORMAT
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.numbered_records import find_newer_record
-from gradientmail_core.protocol.records import JOB_FORMAT, MAX_PARTICIPANTS, MAX_RECORD_BYTES, MAX_SECONDS, STEPS_FORMAT
+from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES, MAX_SECONDS, STEPS_FORMAT
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
     HEX,
@@ -111,7 +112,7 @@ class Assignment:
     earlier: StepSet
     free: StepSet
     holders: tuple[Holder, ...] = ()
-    format: int = JOB_FORMAT
+    format: int = NEWEST_FORMAT
 
     @property
     def wanted(self) -> StepSet:
@@ -136,9 +137,9 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
 
     def parse() -> Assignment:
         fields = parse_object(body, MAX_RECORD_BYTES)
-        if not STEPS_FORMAT <= fields.count("format") <= JOB_FORMAT or fields.text("run", HEX) != run:
+        if not STEPS_FORMAT <= fields.count("format") <= NEWEST_FORMAT or fields.text("run", HEX) != run:
             raise InvalidField("it belongs to another run")
-        if any(mark in fields for mark in ("fence", "fence_8", "fence_9", "fence_10", "fence_11", "fence_12")):
+        if "fence" in fields or any(f"fence_{number}" in fields for number in FORMATS):
             raise InvalidField("it only stops nodes of earlier versions")
 
         job = fields.object("job")

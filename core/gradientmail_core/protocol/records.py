@@ -33,25 +33,18 @@ from gradientmail_core.protocol.update_checks import Rate, UpdateChecks, parse_c
 from gradientmail_core.tensors.schema import ROLES
 
 FORMAT = 1
-"""The format of records, unless a run needs another one of :data:`FORMATS`."""
+"""The format of a record that has no fields of a later one. The run's own format is in its manifest."""
 
-DESCRIBED_FORMAT = 2
-"""The format in the manifest of a gossip run, which has a description. Its other records are as in format 1."""
 STEPS_FORMAT = 3
 """The format of a snapshot or commit that names the steps of a shared job."""
 LEAN_FORMAT = 4
-"""The format in the manifest of a new DiLoCo run: its formats may vary by round, and all parameters are uploaded in the
-background. Its other records have the fields of format 1."""
+"""The first format whose manifest has ``base`` and ``splits_work``, and whose changes have a checksum of the result."""
 MEASURES_FORMAT = 5
 """The format of a commit that also has measures."""
-FILES_FORMAT = 11
-"""The format in the manifest of any run that has its model's files."""
 COMPACT_FORMAT = 11
 """The first format whose readers know a job that ``gc`` has compacted."""
-MIXED_FORMAT = 12
-"""The format in the manifest of any run that has what MLX and PyTorch need to train one model."""
-JOB_FORMAT = 12
-"""The format of a shared job's manifest and assignments. ``compat/job_upgrade.py`` converts older jobs."""
+CHECKSUM_FORMAT = 12
+"""The first format in which deltas and changes may have a checksum in place of their SHA-256."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20

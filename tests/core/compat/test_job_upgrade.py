@@ -74,7 +74,7 @@ async def test_next_node_completes_an_upgrade_that_crashed(open_job, commit):
     assignment = (await find_newer_assignment(whole.mailbox, old.manifest.run, 0))[1]
     await upgrade(whole)
     new = await find_run(whole)
-    assert (new.manifest.format, new.digest) == (12, old.digest)
+    assert (new.manifest.format, new.digest) == (13, old.digest)
     for writes in itertools.count():
         host = await open_job(store := Store(), commit)
         store.writes_left = writes
@@ -105,7 +105,7 @@ async def test_member_follows_an_upgrade_but_cannot_make_it(open_job, clock):
         await upgrade(guest)
     assert await read_all(store) == before
     await upgrade(host)
-    assert (await find_run(guest)).manifest.format == 12
+    assert (await find_run(guest)).manifest.format == 13
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ async def test_only_a_silent_old_node_allows_the_upgrade(open_job, clock, sign):
     await host.mailbox.put(sign or HeartbeatKey("joining", 0, "j", 0, "2" * 16).path, b"{}")
     if sign is None:
         await upgrading
-        assert (await find_run(host)).manifest.format == 12
+        assert (await find_run(host)).manifest.format == 13
     else:
         with pytest.raises(RunMismatch, match="still runs on old"):
             await upgrading

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
-from gradientmail_core import RunMismatch, Session, load_latest
+from gradientmail_core import FactoredGossip, RunMismatch, Session, load_latest
 from gradientmail_core.protocol import format_versions
 from gradientmail_core.protocol.records import parse_manifest
 from gradientmail_core.tools.cli.main import run_command
@@ -24,6 +24,12 @@ WAYS_IN = {
     "export": lambda url: run_command(["export", url, f"{url}.safetensors"]),
     "migrate": lambda url: run_command(["migrate", url]),
 }
+
+
+@pytest.mark.parametrize("options", [{}, {"split_work": True}, {"algorithm": FactoredGossip(fragments=1)}])
+def test_every_new_run_has_the_newest_format(options, tmp_path):
+    Session(ToyModel(), mailbox=tmp_path, **options).join().close()
+    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == max(format_versions.FORMATS)
 
 
 @pytest.mark.parametrize("way", WAYS_IN)

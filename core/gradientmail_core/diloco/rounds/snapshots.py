@@ -20,7 +20,7 @@ from gradientmail_core.diloco.learner.messages import Snapshot
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.protocol.records import JOB_FORMAT, SnapshotRecord, digest
+from gradientmail_core.protocol.records import CHECKSUM_FORMAT, SnapshotRecord, digest
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import get_codec
@@ -168,7 +168,7 @@ def uses_checksums(host: Host, run: Run) -> bool:
     can forge its record too. Nodes of formats before 12 don't know it.
     """
     manifest = run.manifest
-    return host.signer is None and (manifest.origin or manifest).format >= JOB_FORMAT
+    return host.signer is None and (manifest.origin or manifest).format >= CHECKSUM_FORMAT
 
 
 def list_delta_codecs(settings: DiLoCo) -> tuple[str, ...]:

@@ -22,13 +22,14 @@ from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, Retr
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES, description_key
+from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.job_records import Assignment, assignment_key
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, model_files_key
 from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES, ORDERS
 from gradientmail_core.protocol.parallel_transfers import transfer_each
-from gradientmail_core.protocol.records import JOB_FORMAT, MAX_MANIFEST_BYTES, Section
+from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
 from gradientmail_core.protocol.shard_records import MAX_DIVISION_BYTES, division_key, parse_count
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.admin.download import open_all_stages
@@ -196,7 +197,7 @@ class ForkWriter:
             aggregators=(host.node,) * len(model.versions),
             parameters=await self._copy_parameters(),
             base=(),
-            format=JOB_FORMAT,
+            format=NEWEST_FORMAT,
             origin=None,
             create_guarantee=capabilities.create_guarantee,
             list_before_get=capabilities.needs_listing,
