@@ -1,7 +1,7 @@
 """The script of the stored jobs of ``gradientmail run --on``. It has no line of ours, and splits without a seed.
 
 Each sample has a weight of its own, so a model shows which samples it contains. While the file ``slow`` exists, the job
-takes long enough to be interrupted. Like ``program.py``, this has to continue the jobs of all released commits.
+takes long enough to be interrupted. Like ``program.py``, this has to run unchanged on all later commits.
 """
 
 # mypy: ignore-errors
