@@ -24,7 +24,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from gradientmail_core import ConfigurationError, Mailbox
 from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.compat.deprecated import accept_old_arguments
+from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback
 from gradientmail_core.plugin import TrainerOptions, Training
@@ -61,7 +61,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
     attached.
     """
 
-    @accept_old_arguments("gradientmail_hf.GradientMailCallback")
+    @reject_misplaced_settings("GradientMailCallback")
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,

@@ -22,7 +22,6 @@ from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Pee
 from gradientmail_core.algorithms.merge import Mean, Median, Rda, TrimmedMean, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
 from gradientmail_core.algorithms.partition import ByBytes, Strided
-from gradientmail_core.compat import deprecated, moved_modules
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import (
     ConfigurationError,
@@ -121,5 +120,3 @@ def __getattr__(name: str) -> object:
 
 restore_script_seeds()
 LOADED_FILES.start(find_process_start())
-moved_modules.install()
-deprecated.install()
