@@ -265,10 +265,8 @@ def write_format_8():
     yield from ("fence.fence_8", "assignment has format 8")
     paths = training_records.training_key(1), training_records.best_key(1, 2, 3), training_records.REPLACED
     yield from (f"key {key}" for key in paths)
-    record = training_records.TrainingRecord("0", None, training_records.Identity(), training_records.Beginning())
-    stored = json.loads(canonical_json(record))
+    stored = _read_stored_training("ea9779ec")
     del stored["instead_of"], stored["identity"]["evidence"]  # new in format 11
-    del stored["is_guest"]  # new in format 12
     yield from list_fields("training", stored)
     yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=8).encode())
 
@@ -295,11 +293,7 @@ def write_format_11():
     yield from update_checks.list_stored_failures()
     yield from ("fence.fence_11", "assignment has format 11", f"key {model_files_key('RUN')}")
     yield f"key {state_key('topic', 1)}"
-    evidence = training_records.Evidence(data=training_records.Data())
-    stored = json.loads(canonical_json(evidence))
-    del stored["weights"]["adapter"]  # this and the following are new in format 12
-    del stored["command"]["machine_options"], stored["command"]["paths"], stored["command"]["has_all_options"]
-    yield from list_fields("training.identity.evidence", stored)
+    yield from list_fields("training.identity.evidence", _read_stored_training("ea9779ec")["identity"]["evidence"])
     yield from ("training.instead_of", "verdict.untimed_steps")
     yield from (f"key {copy_record_key(3)}", f"key {keys.WantedCopyKey(1).path}")
     yield from list_fields("full", json.loads(encode_copy_record(RUN, ROUND.sections[0])))
@@ -320,8 +314,9 @@ def write_format_12():
     yield from _list_content(keys.MANIFEST, manifest.encode())
     yield from (f"trainer.{name}" for name in TrainerProfile.__slots__)
     yield f"trainer.tokens {probe_tokens([list(range(10))])}"
-    command = training_records.Command(paths={"OPTION": training_records.Content()})
-    yield from list_fields("training.identity.evidence", json.loads(canonical_json(training_records.Evidence(command))))
+    evidence = _read_stored_training("ca2b53d0")["identity"]["evidence"] | {"data": None}
+    evidence["command"]["paths"] = {"OPTION": dict.fromkeys(("files", "written", "is_file", "is_output"))}
+    yield from list_fields("training.identity.evidence", evidence)
     yield from ("training.is_guest", *LINK_FIELDS)
     yield f"key {report_key(0)}"
     report = Report("a", "0", 1, 1, logs=(NodeLog(1, "", {}),), counts=(Count(0, 1, {}),))
@@ -331,6 +326,29 @@ def write_format_12():
 def write_format_13():
     yield from ("fence.fence_13", f"assignment has format {NEWEST_FORMAT}")
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
+    yield f"key {training_records.STOPPED}"
+    command = training_records.Command(paths={"OPTION": training_records.Content()})
+    identity = training_records.Identity(evidence=training_records.Evidence(command, data=training_records.Data()))
+    record = training_records.TrainingRecord(
+        "0", None, identity, training_records.Beginning(), training_records.Start(0)
+    )
+    yield from list_fields("training", json.loads(canonical_json(record)))
+
+
+def _read_stored_training(commit):
+    """Return a record that a released commit has written, without the entries that its script has named."""
+    with tempfile.TemporaryDirectory() as folder:
+        body = (unpack(commit, "hosted", Path(folder)) / training_records.training_key(0)).read_bytes()
+    assert isinstance(training_records.parse_training(body), training_records.TrainingRecord)
+    named = {"settings", "details", "circumstances", "options", "inputs", "code", "tensors", "fields"}
+    named |= {"machine_options", "paths"}
+
+    def clear(fields):
+        return {
+            name: {} if name in named else [] if isinstance(value, list) else value for name, value in fields.items()
+        }
+
+    return json.loads(body, object_hook=clear)
 
 
 def _write_job_manifest():

@@ -1,4 +1,4 @@
-"""The same command finishes the jobs that ``gradientmail run --on`` and ``on=`` of released commits began."""
+"""``--resume`` finishes the jobs that ``gradientmail run --on`` and ``on=`` of released commits began."""
 
 import json
 import shutil
@@ -20,7 +20,7 @@ def test_stored_job_is_finished_with_a_host(commit, case, lab, tmp_path):
     user = hosted_jobs.make_user(lab, case)
     shutil.copytree(packed, user.project / hosted_jobs.PACKED[case])
 
-    command = hosted_jobs.start(user, case)
+    command = hosted_jobs.start(user, case, GRADIENTMAIL_RESUME="1")
     command.wait_for("gpu: has joined")
     user.let_go(None, "gpu")
     output = command.finish()

@@ -176,7 +176,7 @@ def test_machine_after_the_end_gets_the_final_average(job, average, monkeypatch)
     job.configure(hooks=[], average=average, mode="max")
     stock = job.run_stock()
     job.run_here("first")
-    monkeypatch.setattr(Training, "_check_steps_left", lambda *_: None)  # as under `gradientmail run`
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
 
     assert job.run_here("late").end["sum"] == pytest.approx(stock.end["sum"])
     assert len([*job.folder.glob("**/job/weights/scored-*/record")]) <= len(stock.end["best_files"])

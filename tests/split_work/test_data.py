@@ -12,9 +12,10 @@ SHARDS = {"stream": True, "shards": 8, "epochs": 1, "save_every": 1000}
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)
-def test_other_order_is_refused_without_harm_and_own_data_is_not(job, caplog):
+def test_other_order_is_refused_without_harm_and_own_data_is_not(job, caplog, monkeypatch):
     job.configure(samples=20, epochs=2)
     job.run_here("same", epochs=1)
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     before = {*job.mailbox.glob("job/assignments/*")}
     with pytest.raises(RunMismatch, match="differs from the run's in 20 of 20 compared samples"):
         job.run_here("reordered", data="reordered")
@@ -54,8 +55,9 @@ def test_replacement_with_the_same_seed_repeats_no_noise(job):
 
 @pytest.mark.parametrize("packs", [9, soak(11)])
 @pytest.mark.parametrize("plugin", TORCH)
-def test_node_with_another_number_of_packs_takes_the_runs(job, packs):
+def test_node_with_another_number_of_packs_takes_the_runs(job, packs, monkeypatch):
     job.run_here("first", packs=10, epochs=1)
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     second = job.run_here("second", packs=packs, epochs=3)
 
     assert second.count("batch") == 2 * min(packs, 10)

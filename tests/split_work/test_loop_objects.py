@@ -9,7 +9,6 @@ import torch
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.job.object_store import ObjectStore
-from gradientmail_core.session.loop.split_data import SplitData
 from tests.core.launcher.commands import finish, fork
 from tests.split_work.test_loop_lines import Machine
 from tests.split_work.test_other_steps import run_pair
@@ -81,7 +80,7 @@ def test_replacement_and_start_after_the_end_have_the_objects_of_one_machine(tmp
     alone = Machine(tmp_path / "alone").run(by_epochs)
     first = Machine(tmp_path, leaves_at=21).run(by_epochs)
     late = Machine(tmp_path, "b").run(by_epochs)
-    monkeypatch.setattr(SplitData, "_check_steps_left", lambda _: None)  # as under the command
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
     after = Machine(tmp_path, "c").run(by_epochs)
 
     assert late.average.describe() == (36, pytest.approx(alone.average.weight.item(), rel=0.03))

@@ -13,7 +13,6 @@ from torch.optim.swa_utils import AveragedModel
 
 from gradientmail_core import ConfigurationError, Session
 from gradientmail_core.session.loop.other_steps import Pass
-from gradientmail_core.session.loop.split_data import SplitData
 from tests.split_work.test_loop_lines import Machine
 
 
@@ -104,7 +103,7 @@ def test_start_after_the_end_stays_within_the_schedule(tmp_path, monkeypatch):
             machine.seen.append(best)
 
     Machine(tmp_path).run(loop)
-    monkeypatch.setattr(SplitData, "_check_steps_left", lambda _: None)  # as under the command
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
 
     assert Machine(tmp_path).run(loop).seen == [-2]
 

@@ -5,7 +5,7 @@ from statistics import mean
 
 import pytest
 
-from gradientmail_core.errors import RunFinished, RunMismatch
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.records import parse_round
 from tests.toys.job import Job
 from tests.toys.plugins import PLUGINS, TORCH, TORCH_TRAINERS, TRAINERS, soak_except
@@ -174,16 +174,15 @@ def test_node_with_two_processes_and_one_that_accumulates(job):
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)
-def test_finished_job_continues_only_with_more_epochs(job):
+def test_finished_job_is_extended_only_if_the_user_asks(job, monkeypatch):
     job.configure(epochs=1, samples=16, every=4)
     job.run_here("first")
-    with pytest.raises(RunFinished, match="Nothing is left to train"):
-        job.run_here("again")
+    with pytest.raises(RunMismatch, match="split_work is False here, and True in the run"):
+        job.run_here("whole", split_work=False)
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     if job.plugin != "mlx":
         with pytest.raises(RunMismatch, match=r"this job has 4 samples .* this machine's has 2 samples"):
             job.run_here("other", batch=2)
-    with pytest.raises(RunMismatch, match="split_work is False here, and True in the run"):
-        job.run_here("whole", split_work=False)
     longer = job.run_here("longer", epochs=2)
 
     assert count_samples(longer) == dict.fromkeys(range(16), 1)

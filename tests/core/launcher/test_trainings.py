@@ -21,6 +21,7 @@ STEPS = 4 * SAMPLES
 SCRIPT = {"has_run": False, "hooks": [], "samples": SAMPLES, "folds": 4, "batch": 1, "epochs": 4, "seed": 0}
 SCRIPT |= {"rate": 0.5, "schedule": "constant", "resumes": True}
 SCRIPT |= {"monitor": "sum", "loads_best": True}  # so the first evaluation is the best
+RESUME = {"GRADIENTMAIL_RESUME": "1"}
 SCRIPTS = {
     "plain": SCRIPT | {"has_run": True, "loop": "resuming"},
     "hf": SCRIPT | {"save_every": 10, "schedule": "trainer"},
@@ -91,7 +92,8 @@ def get_weights(records):
 def test_shell_script_has_a_run_for_each_training_and_a_late_machine_gets_their_models(tmp_path, trainer):
     Process(tmp_path / "trial", trainer, {"epochs": 1}).finish()
     sweep = [{}, {"rate": 0.25}, {"fold": 1}]
-    first, late = ([Process(tmp_path / name, trainer, one).finish()[0] for one in sweep] for name in ("first", "late"))
+    first = [Process(tmp_path / "first", trainer, one).finish()[0] for one in sweep]
+    late = [Process(tmp_path / "late", trainer, one, variables=RESUME).finish()[0] for one in sweep]
     assert (count_steps(first), count_steps(late)) == ([STEPS] * 3, [0] * 3)
     assert sum(first[0].end["weights"]) == pytest.approx(2 * sum(first[1].end["weights"]))
     assert not any(first[2].end["weights"][:SAMPLES])
@@ -143,7 +145,7 @@ def test_job_continues_after_the_checkpoint_of_one_machine(tmp_path, trainer, sa
 def test_training_that_has_finished_before_the_run_gives_its_model(tmp_path, trainer):
     stock = Process(tmp_path / "owner", trainer, command=None).finish()
     assert count_steps(Process(tmp_path / "owner", trainer, {}, {"fold": 1}).finish()) == [0, STEPS]
-    added = Process(tmp_path / "added", trainer, {}, {"fold": 1}).finish()
+    added = Process(tmp_path / "added", trainer, {}, {"fold": 1}, variables=RESUME).finish()
     assert count_steps(added) == [0, 0] and added[0].end["weights"] == stock[0].end["weights"]
 
 
@@ -183,5 +185,6 @@ def test_checkpoint_is_refused_if_other_processes_have_defined_the_step(tmp_path
 
 @pytest.mark.essential
 def test_equal_trainings_of_one_command_are_two_and_a_restart_trains_none(tmp_path):
-    results = [Process(tmp_path / name, "plain", {"epochs": 1}).finish()[0] for name in "aab"]
+    results = [Process(tmp_path / "a", "plain", {"epochs": 1}).finish()[0] for _ in range(2)]
+    results += Process(tmp_path / "b", "plain", {"epochs": 1}, variables=RESUME).finish()
     assert count_steps(results) == [SAMPLES, SAMPLES, 0]
