@@ -224,6 +224,12 @@ def as_host(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFa
     monkeypatch.setenv("GRADIENTMAIL_MAILBOX", "s3://my-bucket/run-1")
 
 
+@pytest.fixture
+def resumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start all trainings of a test as with ``--resume``."""
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
+
+
 @pytest.fixture(autouse=True)
 def _process_state() -> Iterator[None]:
     """Forget the trainings of a test, and restore the level of the logger that the demo silences."""

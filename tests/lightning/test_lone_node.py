@@ -168,6 +168,7 @@ def test_validation_makes_no_folder_for_checkpoints(tmp_path):
 
 
 @pytest.mark.parametrize("step", [1, 4])
+@pytest.mark.usefixtures("resumes")
 def test_short_epochs_and_a_restart_raise_an_error(step, tmp_path):
     with pytest.raises(SystemExit):
         fit(Recorder(3, fails_at=("batch", step)), tmp_path)

@@ -25,6 +25,7 @@ class Module(lightning.LightningModule):
 
 
 @pytest.mark.parametrize("make_bar", [TQDMProgressBar, RichProgressBar])
+@pytest.mark.usefixtures("resumes")
 def test_bar_keeps_its_total_after_a_restart(make_bar, tmp_path, monkeypatch):
     def fit(stop_step):
         torch.manual_seed(0)

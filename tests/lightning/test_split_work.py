@@ -64,6 +64,7 @@ def test_steps_that_turn_up_after_the_end_are_trained(ns, interval, tmp_path, mo
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
+@pytest.mark.usefixtures("resumes")
 def test_interrupted_job_continues(ns, has_checkpoint, tmp_path):
     (first, before), (second, after) = (make_recorder(ns, SCHEDULES["step"], fails_at=at) for at in (11, None))
     saver = ns.pl.callbacks.ModelCheckpoint(tmp_path, "saved", every_n_train_steps=5, enable_version_counter=False)
@@ -90,6 +91,7 @@ def test_restart_amid_swa_has_its_learning_rates(ns, tmp_path):
     assert before + after == expected
 
 
+@pytest.mark.usefixtures("resumes")
 def test_average_without_an_update_has_the_weights_of_the_join(ns, tmp_path):
     class Early(ns.pl.callbacks.WeightAveraging):
         def should_update(self, step_idx=None, epoch_idx=None):

@@ -102,6 +102,7 @@ def test_restart_with_another_seed_completes_each_pass(make, has_checkpoint, tmp
         assert (passes.sort().values == torch.arange(12)).all()
 
 
+@pytest.mark.usefixtures("resumes")
 def test_machine_with_another_mode_is_refused(tmp_path):
     with pytest.raises(SystemExit):
         fit(Reader(fails_at=("batch", 1)), tmp_path, [shuffled(4), shuffled(8)])

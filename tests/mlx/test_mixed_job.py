@@ -93,8 +93,9 @@ def test_nodes_of_the_second_framework_compare_their_samples(home):
     assert train(home, "mlx", "d", batch=2)["batches"] == 2 * (STEPS - 4)
 
 
-def test_other_length_is_refused(home):
+def test_other_length_is_refused(home, monkeypatch):
     train(home, "hf", "a", stops_after=2)
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     with pytest.raises(RunMismatch, match="This script trains 10 steps"):
         train(home, "mlx", "b", steps=10)
 

@@ -70,6 +70,7 @@ def own_batches(**arguments):
     [(4, 2, stock.iterate_batches), (1, 4, stock.iterate_batches), (4, 2, own_batches)],
     ids=["half", "larger", "half of own batches"],
 )
+@pytest.mark.usefixtures("resumes")
 def test_other_batch_size_continues_with_each_row_once(tmp_path, first, second, iterate, caplog):
     before = train_rows(tmp_path, "a", first, 4 // first, stops_after=2 * 4 // first, iterate_batches=iterate)
     after = train_rows(tmp_path, "b", second, 4 // second, iterate_batches=iterate)
@@ -79,12 +80,14 @@ def test_other_batch_size_continues_with_each_row_once(tmp_path, first, second, 
     assert "differs" not in caplog.text
 
 
+@pytest.mark.usefixtures("resumes")
 def test_own_batches_are_not_joined(tmp_path):
     train_rows(tmp_path, "a", 2, 2, stops_after=2, iterate_batches=own_batches)
     with pytest.raises(RunMismatch, match=r"can't be cut or joined.*batch size 2 x accumulation 2"):
         train_rows(tmp_path, "b", 4, 1, iterate_batches=own_batches)
 
 
+@pytest.mark.usefixtures("resumes")
 def test_own_batches_without_a_row_for_each_sample_are_not_cut(tmp_path):
     def doubled(**arguments):
         for batch in stock.iterate_batches(**arguments):
@@ -95,7 +98,8 @@ def test_own_batches_without_a_row_for_each_sample_are_not_cut(tmp_path):
         train_rows(tmp_path, "b", 2, 2, iterate_batches=doubled)
 
 
-def test_half_batch_without_more_accumulation_is_refused(tmp_path):
+def test_half_batch_without_more_accumulation_is_refused(tmp_path, monkeypatch):
     train_rows(tmp_path, "a", 4, 1, stops_after=2)
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     with pytest.raises(RunMismatch, match="batch size 2 x accumulation 2"):
         train_rows(tmp_path, "b", 2, 1)

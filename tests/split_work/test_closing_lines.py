@@ -35,6 +35,7 @@ def test_change_of_stage_is_not_the_end(job, caplog):
     assert caplog.text.count("its next stage") == caplog.text.count("trained alone") == 1
 
 
+@pytest.mark.usefixtures("resumes")
 def test_rerun_is_no_second_machine(tmp_path, monkeypatch):
     monkeypatch.setenv(LAUNCHED, str(tmp_path / "first"))
     train(tmp_path / "run", node="a")
@@ -46,7 +47,7 @@ def test_rerun_is_no_second_machine(tmp_path, monkeypatch):
 def test_node_that_had_crashed_before_is_no_partner(finishes, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(pulse, "PULSE_SECONDS", 0.1)
     monkeypatch.setattr(pulse, "PULSES_PER_LEASE", 10_000)
-    train(tmp_path, lambda step: step == 3)
+    train(tmp_path, lambda step: step == 3, node="first")
     heartbeat = tmp_path / HEARTBEAT.path
     heartbeat.parent.mkdir(exist_ok=True)
     heartbeat.touch()

@@ -10,6 +10,7 @@ from tests.toys.record import count_samples
 
 @pytest.mark.parametrize("plugin", ["mlx"])
 @pytest.mark.parametrize(("batches", "repeated"), [(6, 0), (7, 1)], ids=["after its update", "while it accumulates"])
+@pytest.mark.usefixtures("resumes")
 def test_model_contains_an_interrupted_step_once(job, batches, repeated, monkeypatch):
     def interrupt(_threshold):
         if next(counter) == batches:

@@ -124,7 +124,7 @@ def test_late_loop_moves_only_the_scheduler_of_its_model(tmp_path):
         model = torch.nn.Linear(1, 1)
         optimizers = [torch.optim.SGD(held, 1.0) for held in (model.parameters(), [torch.zeros(1)])]
         schedulers = [torch.optim.lr_scheduler.ExponentialLR(one, 0.5) for one in optimizers]
-        with Session(model, mailbox=tmp_path, split_work=True, callbacks=[]) as session:
+        with Session(model, mailbox=tmp_path, node=f"until-{last or 6}", split_work=True, callbacks=[]) as session:
             for step in session.split(range(6)):
                 for one in [*optimizers, *schedulers, session]:
                     one.step()
@@ -147,6 +147,7 @@ def make_layerwise(table):
 
 
 @pytest.mark.parametrize("plugin", ["hf"])
+@pytest.mark.usefixtures("resumes")
 def test_layerwise_optimizer_is_scaled_and_follows_the_schedule(job, monkeypatch, as_one_of_four):
     def interrupt(node):
         if node.toy.name == "first" and node.batches == 4:

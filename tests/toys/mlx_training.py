@@ -8,6 +8,7 @@ from mlx import nn, optimizers
 from mlx_lm.tuner import trainer
 
 import gradientmail_mlx
+from gradientmail_core.protocol.training_records import STOPPED
 from tests.toys import mlx_hooks
 from tests.toys.data import Samples
 from tests.toys.node import Node
@@ -73,7 +74,9 @@ def train(node: Node) -> None:
         else:
             trainer.train(*arguments)
     except KeyboardInterrupt:
-        if toy.leaves_at:
+        if toy.leaves_at:  # mlx-lm has no other way to leave early, but this is no user's Ctrl-C
+            for mark in Path(toy.folder).glob(f"run/**/{STOPPED}"):
+                mark.unlink()
             return
         raise
     saved = mx.load(args.adapter_file)["lora_b"]

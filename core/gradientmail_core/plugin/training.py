@@ -192,7 +192,7 @@ class Training:
             if route is not None:
                 route.confirm()
             else:  # the user's session has found the run
-                node.run_on_leader(lambda session: session._note_split(is_over=_is_over(driver)))
+                node.note_split(is_over=_is_over(driver))
 
             driver.follow_all_steps(is_founder=resolve_min_nodes(self.min_nodes, os.environ) > 1)
             self._resumed_at = plan.position
@@ -680,7 +680,7 @@ class Training:
         with trainer.waiting():
             node = self._join_stage(processes, Arrival(patience), saved)
             if self.splits_work:
-                node.run_on_leader(lambda session: session._join_run_of_data(partial(_add_settings, trainer)))
+                node.join_run_of_data(partial(_add_settings, trainer))
                 node.take_handover()
         if not self.splits_work:
             self._follow_run(trainer)

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, SupportsFloat, TypeVar, cast
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.admin.download import load_latest
 from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm, find_adopted
@@ -208,6 +209,14 @@ class NodeSession:
 
         self._has_joined = True
         self.run_on_leader(join_run)
+
+    def join_run_of_data(self, describe: Callable[[Identity], Identity]) -> None:
+        """Let a session that the user has made change its run, now that ``describe`` adds the trainer's settings."""
+        self.run_on_leader(lambda session: session._join_run_of_data(describe))
+
+    def note_split(self, *, is_over: bool) -> None:
+        """Tell a session that the user has made that the job has accepted it, and whether that job ``is_over``."""
+        self.run_on_leader(lambda session: session._note_split(is_over=is_over))
 
     def take_handover(self) -> None:
         """After :meth:`join`, load the optimizer state that a stopped node has left, unless this one has a state.

@@ -50,7 +50,6 @@ def test_trainings_of_a_script_share_its_hosts(lab, user):
     assert (user.project / "starts.txt").read_text() == "started\n"
     assert user.read_result("gpu")[0]["named"] == "value" and (host.home / "done").exists()
     assert not {"old.ckpt", "runs"} & {*os.listdir(user.find_copy("gpu"))}
-    assert not any((user.project / ".gradientmail/random").iterdir())
 
 
 @pytest.mark.parametrize("end", ["ctrl-c", "kill", "kill the group", "exception"])
@@ -70,10 +69,10 @@ def test_end_of_the_script_frees_the_hosts_and_a_restart_continues(lab, user, en
 
     first.finish({"ctrl-c": -signal.SIGINT, "exception": 1}.get(end, -signal.SIGKILL))
     assert not lab.find_leftovers(30) and not (host.home / "done").exists()
-    assert "gpu: stopped after" in first.output and "The same command continues" in first.output
+    assert "gpu: stopped after" in first.output and "start again with GRADIENTMAIL_RESUME=1" in first.output
     if end == "ctrl-c":
         user.let_go(None)
-        output = user.start(*words).finish()
+        output = user.start(*words, GRADIENTMAIL_RESUME="1").finish()
         assert "All 40 steps are merged" in output and len(user.read_result()[0]["trained"]) < 40
 
 
@@ -112,7 +111,7 @@ def test_second_terminal_adds_a_host_with_the_options_of_the_script(lab, user):
     first = user.start(*words)
     first.wait_for("missing: ")
 
-    assert "The running training adds missing" in user.start(*words).finish()
+    assert "trained" not in user.start(*words).finish(1).partition("Traceback")[0]
     user.run("--on", "late", "--", *words).finish()
 
     first.finish()

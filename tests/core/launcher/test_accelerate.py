@@ -44,7 +44,7 @@ def test_two_machines_see_all_steps_and_train_each_cached_sample_once(stock, tmp
     assert [log["loss"] > 0 for one in both for log in one.logs if log] == [True] * len(stock.logs)
     assert sorted(one.folder == "out" for one in both) == [False, True]
     assert sorted(one.uploads for one in both) == [False, True]
-    (late,) = read(start(tmp_path))
+    (late,) = read(start(tmp_path, before="import os; os.environ['GRADIENTMAIL_RESUME'] = '1'; "))
     assert (late.hooks, late.uploads, late.end, late.scores) == ([], False, stock.end, first.scores[-1:])
     assert late.weights == first.weights != late.average == first.average == second.average
 

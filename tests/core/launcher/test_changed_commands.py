@@ -87,56 +87,54 @@ def preempt(folder, start):
 
 @pytest.mark.long
 def test_replacement_with_other_paths_workers_and_processes_continues(tmp_path, start):
-    preempt(tmp_path, lambda: start("--keep_in", tmp_path / "out", "--logs", "./logs", "--batch_size", 2))
-    machine = ("--keep_in", tmp_path / "scratch", "--logs", "./elsewhere", "--num_workers", 1, "--batch_size", 1)
+    preempt(tmp_path, lambda: start("--keep_in", tmp_path / "out", "--logs", "logs", "--batch_size", 2))
+    machine = ("--keep_in", tmp_path / "scratch", "--logs", "logs", "--num_workers", 1, "--batch_size", 1)
     [output] = finish(start(*machine, rows=tmp_path / "copy", ranks=2))
-
     assert count_steps(output) == STEPS - 3 and not list(tmp_path.glob("run/stage-*"))
-    assert "in spite of a change in: --logs." in output
-    assert re.search(r"Ignored differences: --rows, --keep_in, --num_workers, --batch_size and GPUs", output)
 
 
 @pytest.mark.long
 def test_edited_script_is_named_and_each_remedy_works(tmp_path, start):
-    def train(edit, before=""):
+    def train(edit, code=0, **variables):
         (tmp_path / "train.py").write_text(f"{SCRIPT}# {edit}")
-        return finish(start("--logs", "logs", before=before))[0]
+        before = f"os.environ.update({ {f'GRADIENTMAIL_{name}': value for name, value in variables.items()} })"
+        return finish(start("--logs", "logs", before=before), code=code)[0]
 
     preempt(tmp_path, lambda: start("--logs", "logs"))
-    output = train("mended")
-    assert count_steps(output) == STEPS - 3 and "in spite of a change in: train.py." in output
-    assert count_steps(train("mended")) == 0
-    mailbox = re.search(r"from the start, use another mailbox, for example `gradientmail run (\S+)", output)[1]
-    assert count_steps(train("mended", f"os.environ['GRADIENTMAIL_MAILBOX'] = {mailbox!r}")) == STEPS
+    assert re.search(r"has lost its machines at step 3 of 8, .* in: train.py", train("mended", code=1))
+    assert count_steps(train("mended", CONTINUE_PREVIOUS="1")) == STEPS - 3
+    assert count_steps(train("mended", RESUME="1")) == 0
+    mailbox = re.search(r"another mailbox, for example `gradientmail run (\S+)", train("mended", code=1))[1]
+    assert count_steps(train("mended", MAILBOX=mailbox)) == STEPS
 
-    output = train("saves elsewhere")
-    assert count_steps(output) == STEPS
-    assert re.search(r"in: train.py. The previous, finished.* its finished model instead, add --continue-prev", output)
-    output = train("saves otherwise", "os.environ['GRADIENTMAIL_CONTINUE_PREVIOUS'] = '1'")
+    assert count_steps(train("saves elsewhere")) == STEPS
+    output = train("saves otherwise", CONTINUE_PREVIOUS="1")
     assert count_steps(output) == 0 and "has finished before" in output
 
 
 @pytest.mark.long
-def test_unknown_flag_joins_a_running_training_but_gets_no_finished_model(tmp_path, start, monkeypatch):
-    monkeypatch.setenv("GRADIENTMAIL_LEASE_TIMEOUT", "30")
-    first = start("--slot", 0, "--keep_in", "./a", nodes=2)
+def test_unknown_flag_joins_a_running_training_only_if_that_is_meant(tmp_path, start, monkeypatch):
+    first = start("--slot", 0, "--keep_in", "out", nodes=2)
     while first.poll() is None and not any(tmp_path.glob("run/live/heartbeats/*")):
         time.sleep(0.1)
-    outputs = finish(start("--slot", 1, "--keep_in", "./b", nodes=2), first)
+    other = ("--slot", 1, "--keep_in", "out")
+    assert "differs from this one in: --slot." in finish(start(*other, nodes=2), code=1)[0]
 
-    assert "but differs in: --slot." in outputs[0] and not list(tmp_path.glob("run/stage-*"))
-    assert [count_steps(*finish(start("--slot", slot))) for slot in (0, 1)] == [0, STEPS]
+    monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")
+    outputs = finish(start(*other, nodes=2), first)
+    assert sum(map(count_steps, outputs)) == STEPS and not list(tmp_path.glob("run/stage-*"))
 
 
 @pytest.mark.long
-def test_mlx_lm_trains_a_finished_adapter_further_and_continues_an_unfinished_one(tmp_path):
+def test_mlx_lm_trains_a_finished_adapter_further_and_continues_an_unfinished_one(tmp_path, monkeypatch):
     pytest.importorskip("mlx_lm")
     resume = ("--resume-adapter-file", "adapters/adapters.safetensors")
     assert "result 4" in finish(fork(tmp_path, MLX_SCRIPT))[0]
     [further] = finish(fork(tmp_path, MLX_SCRIPT, *resume))
-    assert "result 8" in further and "in: loaded adapter" in further
+    assert "result 8" in further
 
     (tmp_path / "preempted").touch()
     fork(tmp_path, MLX_SCRIPT, *resume).communicate(timeout=280)
     (tmp_path / "preempted").unlink()
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
     assert "result 12" in finish(fork(tmp_path, MLX_SCRIPT, *resume))[0]

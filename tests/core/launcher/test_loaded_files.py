@@ -18,7 +18,7 @@ def edit(*names):  # by another process, as an editor would
         subprocess.run(["sh", "-c", 'echo "# edited" >> "$0"', name], check=True)
 
 def describe(name):
-    from gradientmail_core.session.trainings import read_as_loaded
+    from gradientmail_core.utils.loaded_files import read_as_loaded
     content = read_as_loaded(name)
     return "unknown" if content is None else "edited" if b"\\n# edited\\n" in content else "first"
 """

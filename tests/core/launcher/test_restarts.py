@@ -10,7 +10,7 @@ from gradientmail_core.session.admin.forking import fork_run
 from gradientmail_core.tools.cli import status
 from gradientmail_core.tools.cli.main import run_command
 from tests.core.launcher.commands import finish, fork, launch
-from tests.core.launcher.test_trainings import SAMPLES, Process, count_steps
+from tests.core.launcher.test_trainings import RESUME, SAMPLES, Process, count_steps
 from tests.toys.plugins import PLUGINS
 
 CONTINUE = {"GRADIENTMAIL_CONTINUE_PREVIOUS": "1"}
@@ -82,13 +82,16 @@ def start(tmp_path, name, trainer, **options):
 @pytest.mark.parametrize("trainer", PLUGINS)
 def test_other_data_begins_from_its_own_weights_and_the_first_training_is_kept(tmp_path, trainer):
     start(tmp_path, "first", trainer, ends_at=(0, 5)).finish(fails=True)
-    mended = start(tmp_path, "mended", trainer, fold=1)
+    refused = start(tmp_path, "refused", trainer, fold=1)
+    refused.finish(fails=True)
+    assert re.search(r"lost its machines .* in: data\.", refused.log.read_text())
+    mended = start(tmp_path, "mended", trainer, fold=1, variables=RESUME)
     [record] = mended.finish()
     assert record.count("batch") == SAMPLES and not any(record.end["weights"][:SAMPLES])
     assert re.search(r"in: data\. .* --continue-previous", mended.log.read_text())
     assert mended.log.read_text().count("Joined the run") == 1 and "Left the run" not in mended.log.read_text()
     published = 4 if trainer == "lightning" else 5  # it drops the step that the signal has hit
-    assert count_steps(start(tmp_path, "back", trainer).finish()) == [SAMPLES - published]
+    assert count_steps(start(tmp_path, "back", trainer, variables=RESUME).finish()) == [SAMPLES - published]
     assert "when it was stopped" not in mended.log.read_text()
     assert "when it was stopped" in (tmp_path / "back" / "log").read_text()
 
@@ -102,12 +105,12 @@ def test_readers_mean_the_training_that_was_joined_last(tmp_path, monkeypatch, c
         shown.append("stage-" in report.url)
         if len(shown) == 2:
             raise KeyboardInterrupt
-        start(tmp_path, "back", "plain").finish()
+        start(tmp_path, "back", "plain", variables=RESUME).finish()
         return ""
 
     shown = []
     start(tmp_path, "first", "plain", ends_at=(0, 5)).finish(fails=True)
-    start(tmp_path, "other", "plain", fold=1).finish()
+    start(tmp_path, "other", "plain", fold=1, variables=RESUME).finish()
     monkeypatch.setattr(status, "render_report", render)
     monkeypatch.setattr(status, "REFRESH_SECONDS", 0.0)
     with pytest.raises(KeyboardInterrupt):
@@ -115,7 +118,7 @@ def test_readers_mean_the_training_that_was_joined_last(tmp_path, monkeypatch, c
     assert shown == [True, False]
     assert run_command(["status", str(tmp_path / "run")]) == 0 and "stage-" not in capsys.readouterr().out
     assert find_trained_fold() == find_trained_fold(step=SAMPLES) == 0
-    assert count_steps(start(tmp_path, "finished", "plain", fold=1).finish()) == [0]
+    assert count_steps(start(tmp_path, "finished", "plain", fold=1, variables=RESUME).finish()) == [0]
     assert find_trained_fold() == 1
 
 
@@ -145,11 +148,10 @@ def test_flag_becomes_a_variable_that_hosts_get(tmp_path):
     assert output.startswith("1\n") and CONTINUE.items() <= select_settings(CONTINUE).items()
 
 
-def test_flag_continues_the_previous_training_after_a_new_one_has_begun(tmp_path):
+def test_flag_continues_the_latest_training_with_other_data(tmp_path):
     start(tmp_path, "first", "plain", ends_at=(0, 5)).finish(fails=True)
-    start(tmp_path, "new", "plain", fold=1, ends_at=(0, 2)).finish(fails=True)
     assert count_steps(start(tmp_path, "flag", "plain", fold=1, variables=CONTINUE).finish()) == [SAMPLES - 5]
-    assert count_steps(start(tmp_path, "late", "plain", fold=1).finish()) == [0]
+    assert count_steps(start(tmp_path, "late", "plain", fold=1, variables=RESUME).finish()) == [0]
 
 
 def test_other_settings_are_refused_only_while_a_machine_lives(tmp_path):
@@ -171,7 +173,7 @@ def test_base_model_counts_but_not_its_folder_a_new_head_or_the_parts_of_the_bat
         return finish(fork(tmp_path, FINE_TUNING), code=code)[0]
 
     train("base", 0, 2, code=143)
-    assert "in: initial weights" in train("base", 1, 2, code=143)
+    assert "in: initial weights" in train("base", 1, 2, code=1)
     replacement = train("moved", 0, 1)
     assert replacement.splitlines().count("trained") == 2
 

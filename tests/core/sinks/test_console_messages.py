@@ -215,12 +215,6 @@ def test_lone_job_names_its_traffic_only_with_a_price(lines):
     assert "$2.00" in lines(FINISHED, replace(IDLE, steps=9, store="S3", dollars=2.0))[1]
 
 
-def test_interrupted_job_says_how_to_continue(lines):
-    unfinished = replace(FINISHED, missing_steps=50)
-    assert "To continue" in lines(NodeInterrupted("a", 5.0), unfinished, IDLE)[-1]
-    assert "To continue" not in lines(unfinished)[-1]
-
-
 def test_ctrl_c_of_a_launcher_does_not_say_that_its_hosts_continue(lines, monkeypatch):
     summary = replace(IDLE, steps=9, merges=3, shared_merges=3, other_nodes=("b",), still_training=("b",))
     ending = (replace(FINISHED, missing_steps=50), summary)

@@ -300,10 +300,6 @@ def _follows_variable(variable: str, text: str, setting: str, used: object) -> b
         used: The value that the session uses for that setting.
     """
     match setting:
-        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt" | "evaluate":
-            return True
-        case "own_order" | "buffers" | "follow_run" | "lease_timeout" | "traffic_price" | "continue_previous":
-            return True
         case "grace":  # an argument of the program replaces it
             return used is None
         case "node" | "syncer":  # the program may have made its own name from the variable
@@ -315,7 +311,7 @@ def _follows_variable(variable: str, text: str, setting: str, used: object) -> b
             return resolve_split_work(None, {variable: text}) in (used, None)
         if setting in ("remote_checkpoint_every", "min_nodes"):
             return used == parse_variable(variable, text)
-        return bool(used == getattr(algorithm_from_env({variable: text}), setting))
+        return setting not in _ENV_FIELDS or bool(used == getattr(algorithm_from_env({variable: text}), setting))
     except ConfigurationError:
         return False
 

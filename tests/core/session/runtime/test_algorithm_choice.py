@@ -166,9 +166,9 @@ def test_plugin_takes_the_algorithm_of_the_run(tmp_path, monkeypatch, trainer, n
             getattr(job_program, f"train_{trainer}")(options, folder, False, on_batch)
         return seen
 
-    train_for(1, "first", algorithm=ALGORITHMS[name](sync_every=2, fragments=2))
+    train_for(3, "first", algorithm=ALGORITHMS[name](sync_every=2, fragments=2))
     (tmp_path / "first").rename(tmp_path / "run")  # in the same mailbox, this process would begin another training
-    seen = train_for(5, "run")
+    seen = train_for(4, "run")
     adopted = " ".join(str(event) for event in seen if isinstance(event, events.SettingsAdopted))
     assert ("FactoredGossip()" if name == "gossip" else "DiLoCo.streaming()") in adopted and "sync_every=2" in adopted
     assert any(isinstance(event, events.GossipRoundFinished) for event in seen) == (name == "gossip")

@@ -12,6 +12,7 @@ from gradientmail_core.events import NodeWaiting
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.session.trainings.stage import Stage
 
+FIRST = (Stage(), False, False)
 NEW = (Stage(1, 0), False, False)
 CONTINUED = (Stage(), True, False)
 REPEATED = (Stage(), True, True)
@@ -23,7 +24,7 @@ def weights(value):
 
 def choose(trainings, model, value=10):
     trainings.choose(None, model, weights(value), 0, from_checkpoint=False)
-    return trainings.succession and (trainings.current, trainings.is_further, trainings.is_repeated)
+    return trainings.current, trainings.is_further, trainings.is_repeated
 
 
 @pytest.fixture
@@ -44,12 +45,12 @@ def test_same_model_continues_unless_it_was_initialized_again(trained, value, st
 def test_another_callback_knows_the_training_of_the_same_node_while_its_run_exists(trained, tmp_path):
     other = torch.nn.Linear(1, 1)
     assert choose(TrainerStages(tmp_path, None, None), other) == NEW
-    assert choose(TrainerStages(tmp_path, "another-node", None), other) is None
+    assert choose(TrainerStages(tmp_path, "another-node", None), other) == FIRST
     shutil.rmtree(tmp_path)
-    assert choose(TrainerStages(tmp_path, None, None), other) is None
+    assert choose(TrainerStages(tmp_path, None, None), other) == FIRST
 
 
-@pytest.mark.parametrize(("error", "starts"), [(ValueError, [CONTINUED, NEW]), (KeyboardInterrupt, [None, None])])
+@pytest.mark.parametrize(("error", "starts"), [(ValueError, [CONTINUED, NEW]), (KeyboardInterrupt, [FIRST, FIRST])])
 def test_failed_training_is_continued_only_by_its_model(trained, tmp_path, error, starts):
     trainings, model = trained
     try:

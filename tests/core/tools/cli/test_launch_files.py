@@ -65,7 +65,7 @@ def test_random_mailboxes_stay_text(mailbox):
 
 def test_scripts_prefer_the_variable(tmp_path):
     script = read_launch_file("two-terminals.sh", "/data/Ana's runs")
-    script = f'gradientmail() {{ shift 4; "$@"; }}\n{script}'  # the real one would create these directories
+    script = f'gradientmail() {{ shift 5; "$@"; }}\n{script}'  # the real one would create these directories
     for variables, expected in (({}, "/data/Ana's runs"), ({"GRADIENTMAIL_MAILBOX": "/other"}, "/other")):
         command = ["bash", "-c", script, "bash", "printenv", "GRADIENTMAIL_MAILBOX"]
         done = subprocess.run(

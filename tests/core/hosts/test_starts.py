@@ -1,0 +1,151 @@
+"""One script is started again and again, and each start does what the rule for its mailbox says."""
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.core.hosts.user import PYTHON
+
+pytestmark = pytest.mark.slow
+
+SAMPLES = 40
+RESUME = {"GRADIENTMAIL_RESUME": "1"}
+SCRIPT = Path(__file__).with_name("script_with_hosts.py").read_text()
+SEEDED = SCRIPT.replace("data = [", "random.seed(0), np.random.seed(0)\ndata = [")
+UPLOAD = """
+if gm.is_first("upload", mailbox=os.environ.get("GRADIENTMAIL_MAILBOX", "run")):
+    print("uploads")
+"""
+
+
+@pytest.fixture(params=["on=", "--on"])
+def start_own(request, lab, user):
+    """Starts the unseeded script in the project's own mailbox. Its host is missing, so this computer trains all."""
+
+    def start(*, resumes=False):
+        if request.param == "--on":
+            return user.run("--on", "missing", *PYTHON, *["--resume"] * resumes, "--", "python", "train.py", "[{}]")
+        options = json.dumps([{"on": {"names": "missing", "python": sys.prefix}}])
+        return user.start("python", "train.py", options, **RESUME if resumes else {})
+
+    user.write("train.py", SCRIPT.replace("results = []", "results = []\nprint('drew', data[:6], flush=True)") + UPLOAD)
+    start.switch = "--resume" if request.param == "--on" else "GRADIENTMAIL_RESUME=1"
+    return start
+
+
+@pytest.fixture
+def start_named(user):
+    user.write("train.py", SEEDED + UPLOAD)
+    return lambda **variables: user.start(
+        "python", "train.py", '[{"mailbox": "run", "split_work": true}]', GRADIENTMAIL_LEASE_TIMEOUT="3", **variables
+    )
+
+
+def interrupt(user, start, steps, number=signal.SIGINT):
+    """Return the output of a start that gets a signal after some steps."""
+    user.write("slow", "")
+    command = start()
+    command.wait_for("trained ", count=steps)
+    os.killpg(command.process.pid, number)
+    command.wait_until(lambda: command.process.poll() is not None)
+    assert not user.lab.find_leftovers(30)
+    user.let_go(None)
+    return command.output
+
+
+def count_steps(output):
+    return sum(line.startswith("trained ") for line in output.splitlines())
+
+
+def find_draw(output):
+    return next(line for line in output.splitlines() if line.startswith("drew"))
+
+
+def edit(user):
+    user.write("train.py", (user.project / "train.py").read_text().replace("1e-3", "2e-3"))
+
+
+def test_each_start_in_the_own_mailbox_trains_and_uploads_with_new_random_numbers(start_own):
+    first, second = start_own().finish(), start_own().finish()
+    assert count_steps(first) == count_steps(second) == SAMPLES
+    assert "uploads" in first and "uploads" in second and find_draw(first) != find_draw(second)
+
+    again = start_own(resumes=True).finish()
+    assert count_steps(again) == 0 and "uploads" not in again and find_draw(again) == find_draw(second)
+
+
+def test_resume_takes_the_training_with_the_most_steps_and_its_random_numbers(user, start_own):
+    furthest = interrupt(user, start_own, 5)
+    assert start_own.switch in furthest
+    shorter = interrupt(user, start_own, 2)
+    assert f"This is a new training. An earlier one has ended at step {count_steps(furthest)} of 40" in shorter
+
+    resumed = start_own(resumes=True).finish()
+    assert count_steps(resumed) == SAMPLES - count_steps(furthest)
+    assert find_draw(resumed) == find_draw(furthest) != find_draw(shorter)
+
+
+def test_resume_of_edited_code_begins_anew(user, start_own):
+    interrupt(user, start_own, 2)
+    edit(user)
+    output = start_own(resumes=True).finish()
+    assert count_steps(output) == SAMPLES and "differs in: train.py" in output
+
+
+def test_second_start_is_refused_while_the_first_lives(user, start_own):
+    user.write("slow", "")
+    first = start_own()
+    first.wait_for("trained ")
+    second = start_own()
+    second.wait_until(lambda: second.process.poll() is not None)
+    user.let_go(None)
+    assert second.process.returncode and not count_steps(second.output)
+    assert count_steps(first.finish()) == SAMPLES
+
+
+def test_finished_training_in_a_named_mailbox_is_only_handed_out_on_request(user, start_named):
+    assert "uploads" in start_named().finish()
+    result = user.read_result()
+    assert "To get its model, start with GRADIENTMAIL_RESUME=1" in start_named().finish(1)
+    assert count_steps(start_named(**RESUME).finish()) == 0
+    assert user.read_result()[0]["weights"] == result[0]["weights"]
+
+    edit(user)
+    edited = start_named().finish()
+    assert count_steps(edited) == SAMPLES and "uploads" in edited
+
+
+def test_training_in_a_named_mailbox_goes_on_after_ctrl_c_only_on_request(user, start_named):
+    stopped = interrupt(user, start_named, 3)
+    assert "GRADIENTMAIL_RESUME=1" in stopped
+    assert "was stopped with Ctrl-C" in start_named().finish(1)
+    assert count_steps(start_named(**RESUME).finish()) == SAMPLES - count_steps(stopped)
+
+
+def test_edit_after_ctrl_c_begins_anew_in_a_named_mailbox_and_destroys_nothing(user, start_named):
+    stopped = interrupt(user, start_named, 3)
+    edit(user)
+    assert count_steps(start_named().finish()) == SAMPLES
+    user.write("train.py", SEEDED + UPLOAD)
+    assert count_steps(start_named(**RESUME).finish()) == SAMPLES - count_steps(stopped)
+
+
+def test_lost_training_in_a_named_mailbox_continues_only_if_it_is_equal(user, start_named):
+    lost = interrupt(user, start_named, 3, signal.SIGTERM)
+    edit(user)
+    refused = start_named().finish(1)
+    assert "has lost its machines" in refused and "in: train.py" in refused and not count_steps(refused)
+    user.write("train.py", SEEDED + UPLOAD)
+    assert 0 < count_steps(start_named().finish()) <= SAMPLES - count_steps(lost) + 1
+
+
+def test_start_that_has_trained_nothing_holds_up_no_other(user, start_named):
+    user.write("fail", "")
+    assert "ZeroDivisionError" in start_named().finish(1)
+    (user.project / "fail").unlink()
+    edit(user)
+    assert count_steps(start_named().finish()) == SAMPLES
