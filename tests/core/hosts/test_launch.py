@@ -66,7 +66,7 @@ def test_job_outlives_cuts_crashes_and_ctrl_c(lab, user):
 
     cut.cut()
     killed.kill()
-    assert "already running" in user.run("--on", "late", *TRAIN, "--other").finish(1)
+    assert "still training" in user.run("--on", "late", *TRAIN, "--other").finish(1)
     user.run("--on", "late,cut", *PYTHON, *TRAIN).finish()
     killed.boot()
     first.wait_for("cut: is connected again", "late: has joined", "began before your edit of train.py")
@@ -78,15 +78,15 @@ def test_job_outlives_cuts_crashes_and_ctrl_c(lab, user):
     assert first.finish(130).count("cut: starts the script") == 1 and "got SIGTERM" not in first.output
     assert not lab.find_leftovers() and not (cut.home / "done").exists()
 
-    user.write("train.py", script + "# mended\n")
+    user.write("train.py", script)
     (user.find_copy("cut") / "stale.ckpt").touch()
-    second = user.run("--on", "cut,killed", *PYTHON, *TRAIN)
+    second = user.run("--on", "cut,killed", "--resume", *PYTHON, *TRAIN)
     second.wait_for("cut: has joined", "killed: has joined")
     user.let_go(None, "cut", "killed")
     output = second.finish()
 
     results = [user.read_result(name) for name in (None, "cut", "killed")]
-    assert "All 100 steps are merged" in output and re.search(r"cut: sending 1 file \(\S+ kB\) to", output)
+    assert "All 100 steps are merged" in output and "cut: sending" not in output
     assert results[0]["weights"] == results[1]["weights"] == results[2]["weights"]
     assert 0 not in [sample for one in results for sample in one["samples"]]
     assert not (user.find_copy("cut") / "stale.ckpt").exists() and not lab.find_leftovers()
@@ -107,16 +107,15 @@ def test_lost_host_is_named_as_in_status_and_at_the_end(lab, user):
     assert "All 100 steps are merged" in command.output and not lab.find_leftovers()
 
 
-def test_advice_after_a_finished_job_trains_it_again(lab, user):
+def test_finished_job_is_fetched_with_resume_and_trained_again_without(lab, user):
     lab.add("gpu")
     words = ["--on", "gpu", *PYTHON, "--min-nodes=2", *TRAIN]
     user.run(*words).finish()
-    advice = re.search(r"To train it again, .*`gradientmail run (.*) \.\.\.`", user.run(*words).finish())
+    user.run("--resume", *words).finish()
     assert user.read_result(file=".result.json.earlier")["samples"] and not user.read_result()["samples"]
 
-    output = user.run(*shlex.split(advice[1]), *words).finish()
+    user.run(*words).finish()
 
-    assert "kept in .gradientmail/run-2." in output and "can't reach" not in output
     assert sorted(user.read_result()["samples"] + user.read_result("gpu")["samples"]) == list(range(60))
 
 

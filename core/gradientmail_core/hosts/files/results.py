@@ -71,7 +71,7 @@ def fetch_results(link: Link, project: Path, show: Callable[[int, int], None], s
     with tempfile.TemporaryDirectory(dir=results) as download_folder:  # so that a cut leaves no half of a model
         downloads = {output: Path(download_folder, str(number)) for number, output in enumerate(found)}
         if len(list(outputs.download(downloads, show))) < len(found):
-            raise GradientMailError("They have changed during the download.", "Run the same command again.")
+            raise GradientMailError("They have changed during the download.", "Start again with --resume.")
         placement = _Placement(project, results, sent)
         try:
             for output, download in downloads.items():
