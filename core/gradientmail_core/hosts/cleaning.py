@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.hosts.agent.files.mirror import SET_ASIDE
-from gradientmail_core.hosts.files.leftovers import Leftovers, choose_small, find_twins
+from gradientmail_core.hosts.files.leftovers import SMALL_BYTES, Leftovers, choose_small, find_twins
 from gradientmail_core.hosts.files.outputs import Outputs
 from gradientmail_core.hosts.host import name_slot
 from gradientmail_core.hosts.options.settings import MachineSettings
@@ -88,7 +88,8 @@ class Cleaning:
         leftovers = Leftovers(self.name, self.settings, f"{folder}/{slot}", Path.cwd(), lines)
         outputs = Outputs(link)
         found = outputs.find(SET_ASIDE)
-        twins = find_twins(outputs, found, Path.cwd()) if is_own and not self.discards else set()
+        large = [output for output in found if output.size > SMALL_BYTES]
+        twins = find_twins(outputs, large, Path.cwd()) if is_own and not self.discards else set()
         unique = [output for output in found if output not in twins]
 
         small = choose_small(unique) if is_own else []

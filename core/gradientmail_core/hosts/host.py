@@ -23,6 +23,7 @@ from gradientmail_core.hosts.agent.daemon import Caller
 from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done, list_mailboxes
 from gradientmail_core.hosts.agent.tools import quote_end
 from gradientmail_core.hosts.files.leftovers import Leftovers, name_file
+from gradientmail_core.hosts.files.model_copies import SavedHere
 from gradientmail_core.hosts.files.project import FILES
 from gradientmail_core.hosts.files.results import fetch_results
 from gradientmail_core.hosts.named_mailboxes import NotNamedYet
@@ -41,6 +42,7 @@ from gradientmail_core.utils.hidden_secrets import hide_secrets
 from gradientmail_core.utils.launch_environment import OWN_FOLDER
 from gradientmail_core.utils.number_formatting import format_bytes
 from gradientmail_core.utils.polling import Polling
+from gradientmail_core.utils.process_start import find_process_start
 
 AGENT: Final = "gradientmail_core.hosts.agent.login"
 POLL_SECONDS: Final = 0.25
@@ -201,7 +203,7 @@ class Host:
                 break
         return False
 
-    def collect_files(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
+    def collect_files(self, is_cancelled: Callable[[], bool] = lambda: False, *, is_saved_here: bool) -> None:
         """Fetch the small files that scripts have written on this host, and tell the user what stays there.
 
         Call it at any end, before :meth:`dismiss`. Only the first call does anything. It takes half a minute at most,
@@ -209,14 +211,16 @@ class Host:
 
         Args:
             is_cancelled: Says whether the user doesn't want to wait any longer.
+            is_saved_here: Whether the script has finished on this computer, with the final model.
         """
         with self._collecting:
             if self._has_collected or self._link is None:
                 return
             self._has_collected = True
             leftovers = Leftovers(self.name, self.settings, self._root, self._supplies.project.folder, self.lines)
+            saved = SavedHere(find_process_start(), is_saved_here)
             # The launcher has a line of its own for a host that was lost while it trained.
-            if not leftovers.collect(self._link, is_cancelled) and self.states and not self.is_running:
+            if not leftovers.collect(self._link, is_cancelled, saved) and self.states and not self.is_running:
                 self.lines.say("what its script wrote wasn't fetched, and stays there.")
 
     def release(self, *, is_saved_here: bool = False) -> None:
@@ -237,7 +241,7 @@ class Host:
         if self._link is None or self.seconds_away:
             self.lines.say("can't be reached for --when-done. If you rent it, check that it has ended.")
             return
-        self.collect_files()
+        self.collect_files(is_saved_here=is_saved_here)
         self._dismissed.set()
         self.lines.say("is no longer needed, so the command of --when-done runs there.")
         try:

@@ -307,7 +307,10 @@ class Launch:
 
     def _collect_files(self) -> None:
         """Fetch the small files that the hosts' scripts have written, once. A further Ctrl-C ends the wait."""
-        self._on_all_hosts(lambda host: host.collect_files(lambda: signal.SIGINT in self._signals[1:]))
+        is_saved_here = any(state.has_result for state in self._local.states)
+        self._on_all_hosts(
+            lambda host: host.collect_files(lambda: signal.SIGINT in self._signals[1:], is_saved_here=is_saved_here)
+        )
 
     # -- while the job runs --------------------------------------------------------------------------------
 

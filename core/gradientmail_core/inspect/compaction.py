@@ -1,4 +1,4 @@
-"""Shrinks an idle job's mailbox for ``gradientmail gc``, so that each kept model is stored in only one way.
+"""Shrinks an idle job's mailbox, so that each kept model is stored in only one way.
 
 A version of a fragment is stored as a full copy and a *chain* of changes since. A model that needs many changes gets a
 new full copy. All copies are written, read back and recorded first. Then a new list of the kept models stops nodes from
@@ -75,7 +75,12 @@ def count_idle_seconds(contents: MailboxContents, lease_timeout: float) -> float
 
 
 async def compact_job(
-    host: Host, contents: MailboxContents, report_progress: Callable[[str], None], *, dry_run: bool = False
+    host: Host,
+    contents: MailboxContents,
+    report_progress: Callable[[str], None],
+    *,
+    dry_run: bool = False,
+    writes_copies: bool = True,
 ) -> Compaction:
     """Write full copies of an idle job's kept and newest models, where that makes many stored changes needless.
 
@@ -84,6 +89,7 @@ async def compact_job(
     Args:
         report_progress: Called with a line of text for each fragment.
         dry_run: Write nothing, and only estimate the result.
+        writes_copies: With False, no model is transferred: each keeps its shortest stored chain.
 
     Raises:
         CompactionFailed: A model can't be read, or another process has changed the job meanwhile.
@@ -99,7 +105,7 @@ async def compact_job(
     for layout, newest in zip(run.definition.layouts, run.chains, strict=True):
         report_progress(f"compacting fragment {layout.fragment + 1} of {run.fragment_count}")
         compactor = _FragmentCompactor(host, VersionSource(host.mailbox, host.clock, manifest, layout), sizes, dry_run)
-        await compactor.compact(kept, newest.version)
+        await compactor.compact(kept, newest.version, writes_copies=writes_copies)
         # The newest commit's other payloads stay too, such as the outer optimizer's state.
         sections = newest.records[0].sections
         compactor.needed |= {section.key for section in sections if section.name not in PARAMETER_SECTIONS}
@@ -160,13 +166,14 @@ class _FragmentCompactor:
         self.starts: dict[int, int] = {}
         self.written = 0
 
-    async def compact(self, kept: KeptList, newest: int) -> None:
+    async def compact(self, kept: KeptList, newest: int, *, writes_copies: bool) -> None:
         """Write a full copy of each kept or newest version that needs too many changes, and fill the attributes.
 
         It goes from old to new, because a version may only need a few changes more than the one before.
 
         Args:
             newest: The fragment's newest version.
+            writes_copies: With False, only the attributes are filled.
 
         Raises:
             CompactionFailed: There is a still newer version, or a version can't be read or copied.
@@ -180,13 +187,14 @@ class _FragmentCompactor:
             keys = self._list_keys(chain)
             is_large = self._measure_in_copies(keys - self.needed) > MAX_ADDED_COPIES
             slows_joining = version == newest and self._measure_in_copies(keys) > 1 + JOINING_CHANGES
-            if chain.changes and (is_large or slows_joining):
+            if writes_copies and chain.changes and (is_large or slows_joining):
                 await self._write_copy(version, chain)
                 self.starts[version] = version
             else:
                 self.needed |= keys
                 self.starts[version] = find_full_version([chain.start], len(self._source.manifest.plan)) or 0
-                if version == newest and self.starts[version] > kept.floors[fragment] and not self._dry_run:
+                raises_floor = version == newest and self.starts[version] > kept.floors[fragment]
+                if raises_floor and writes_copies and not self._dry_run:
                     await self._load(version, chain)  # the older copy is about to go, which could replace a damaged one
 
     def _measure_in_copies(self, keys: set[str]) -> float:

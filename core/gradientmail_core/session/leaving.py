@@ -38,6 +38,7 @@ from gradientmail_core.job.ending import Ending, describe_endings, digest_weight
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import STOPPED
+from gradientmail_core.session.admin.shrinking import shrink_own_run
 from gradientmail_core.session.driver.session_job import SessionJob
 from gradientmail_core.session.runtime.joining import Joined
 from gradientmail_core.session.runtime.metrics import find_still_training, summarize
@@ -327,6 +328,7 @@ class Exit:
         self._resuming = resuming
         self._new_model = new_model
         self._clock = clock
+        self._started_at = clock.now()
         self._close_timeout = close_timeout
         self._leaving: Leaving | None = None
         self._is_interrupted = False
@@ -414,6 +416,10 @@ class Exit:
                     check = _compare_endings(self._parts, self._state.job, self._state.joined.waiting)
             if (job := self._state.job) is not None and job.on_leave is not None:
                 job.on_leave(job, leaving.seconds_left(self._clock.now()))
+            is_run_over = job is not None and job.share.is_open and (job.timer.is_over or job.has_next_stage)
+            if is_run_over and not (leaving.is_hurried or self._parts.is_invited):
+                seconds = self._clock.now() - self._started_at
+                self._state.joined.waiting.loop.run(shrink_own_run(self._parts.host, seconds))
         except BaseException as error:
             self._session.abort(f"{type(error).__name__} while closing")
             raise

@@ -45,6 +45,7 @@ from gradientmail_core.script_hosts.hosts import HostsLike
 from gradientmail_core.script_hosts.lead import wait_for_lead
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, list_user_variables
 from gradientmail_core.script_hosts.reports import report
+from gradientmail_core.session.admin.shrinking import shrink_earlier_runs
 from gradientmail_core.session.driver.job_timer import is_on_cpu
 from gradientmail_core.session.driver.session_job import SessionJob
 from gradientmail_core.session.leaving import Exit, choose_close_timeout
@@ -468,6 +469,8 @@ class Session:
                 self._state.job = SessionJob(
                     self._parts, joined, self._run_for_job, self._wait_for_job, started_at, self.pause
                 )
+                shrinking = shrink_earlier_runs(self._host, self._plan.secret)
+                joined.waiting.loop.call(lambda: self._engine.add_background_task(shrinking))
             elif self._own_order:
                 self._order.begin(self.data_seed(0), is_resumed=is_resumed)
                 self._same_batches = SameBatches(self._model, self._engine, self._state.waiting.loop)

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import signal
 import threading
+import time
 from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,6 +19,7 @@ from gradientmail_core.hosts.agent.agent import Agent
 from gradientmail_core.hosts.agent.files.host_folder import HostFolder, lock_if_unused
 from gradientmail_core.hosts.files import leftovers, transfer
 from gradientmail_core.hosts.files.leftovers import Leftovers
+from gradientmail_core.hosts.files.model_copies import SavedHere
 from gradientmail_core.hosts.files.results import fetch_results
 from gradientmail_core.hosts.host import name_slot
 from gradientmail_core.hosts.options.settings import MachineSettings
@@ -66,8 +68,8 @@ class Slot:
     def write(self, *names, content=b"theirs"):
         write(*(self.copy / name for name in names), content=content)
 
-    def end(self):
-        assert self.leftovers.collect(self.link, lambda: False)
+    def end(self, *, is_complete=True):
+        assert self.leftovers.collect(self.link, lambda: False, SavedHere(time.time() - 60, is_complete))
 
     def fetch_results(self):
         return fetch_results(self.link, Path.cwd(), lambda *_: None, self.listing.files)
@@ -139,9 +141,64 @@ def test_model_that_both_have_is_neither_named_nor_sent(slot, capsys):
     assert "not fetched: optimizer (2 kB)" in capsys.readouterr().err and slot.start() == ["optimizer"]
 
 
+@pytest.mark.parametrize(
+    ("theirs", "ours"),
+    [
+        ("out/model.safetensors", "out/model.safetensors"),
+        ("../out/best.pt", "../out/best.pt"),
+        ("out/checkpoint-40/trainer_state.json", "out/checkpoint-120/trainer_state.json"),
+        ("logs/version_0/epoch=1-step=40.ckpt", "logs/version_2/epoch=2-step=60.ckpt"),
+        ("adapters/0000100_adapters.safetensors", "adapters/0000200_adapters.safetensors"),
+        ("[a]/ckpt_1.pt", "[a]/ckpt_2.pt"),
+    ],
+)
+@pytest.mark.parametrize("content", [b"small", LARGE])
+def test_copies_of_checkpoints_are_neither_fetched_nor_kept(slot, capsys, theirs, ours, content):
+    slot.start()
+    write(ours)
+    slot.write(theirs, content=content)
+    slot.end()
+    slot.start()
+    assert "fetched" not in capsys.readouterr().err and not (slot.root / "set-aside").exists()
+    assert not Path(".gradientmail/hosts").exists()
+
+
+def test_files_that_are_no_copies_are_fetched(slot):
+    write("out/old.pt")
+    os.utime("out/old.pt", (1e9, 1e9))
+    slot.start()
+    own = {"out/log.txt", "out/old.pt", "out/samples-1.pt", "out/checkpoint-1/only.json", "other/model.bin"}
+    write("out/model.bin", "out/log.txt", "out/samples-2.pt", "out/checkpoint-1/model.bin", content=b"of ours")
+    slot.write(*own, "out/model.bin", content=b"not our")
+    write("out/config.json", slot.copy / "out/config.json")
+    slot.end()
+    (folder,) = Path(".gradientmail/hosts/gpu").iterdir()
+    assert list_files(folder) == own
+
+
+def test_after_a_failure_only_checkpoints_of_the_same_step_are_given_up(slot):
+    slot.start()
+    write("last.ckpt", "checkpoint-1/model.bin", content=b"whole")
+    write("checkpoint-2/model.bin", content=b"cut")
+    own = {"last.ckpt", "checkpoint-2/model.bin", "checkpoint-3/model.bin"}
+    slot.write(*own, "checkpoint-1/model.bin", content=b"other")
+    slot.end(is_complete=False)
+    (folder,) = Path(".gradientmail/hosts/gpu").iterdir()
+    assert list_files(folder) == own
+
+
+def test_model_of_an_earlier_start_is_no_copy(slot):
+    slot.start()
+    slot.write("model.bin")
+    slot.start()
+    write("model.bin")
+    slot.end()
+    assert read_fetched("model.bin") == [b"theirs"]
+
+
 def test_end_does_not_wait_for_a_silent_host(slot, connect, monkeypatch):  # noqa: F811
     monkeypatch.setattr(leftovers, "ANSWER_SECONDS", 0.1)
-    assert not slot.leftovers.collect(connect(lambda _: Future()), lambda: False)
+    assert not slot.leftovers.collect(connect(lambda _: Future()), lambda: False, SavedHere(0.0, is_complete=True))
 
 
 def test_large_file_continues_after_a_cut(slot):
@@ -295,3 +352,32 @@ def test_files_come_back_after_ctrl_c_and_the_printed_command_cleans(lab, user):
 
     assert len(list(user.project.glob(".gradientmail/hosts/gpu/*/samples.txt"))) == 1 and not lab.find_leftovers()
     assert "gpu: removed" in user.start(*shlex.split(advice)).finish() and not os.listdir(host.home)
+
+
+SAVING = """
+Path("out/model.bin").write_text(str(result["weights"]))
+Path("out/log.txt").write_text(str(os.getpid()))
+os.makedirs(f"out/checkpoint-{samples[-1:]}".replace("[", "1").replace("]", ""), exist_ok=True)
+for folder in Path("out").glob("checkpoint-*"):
+    (folder / "optimizer.pt").write_text(str(samples))
+if os.environ.get("FAILS_AT_THE_END"):
+    raise OSError("the disk is full")
+"""
+
+
+@pytest.mark.long
+def test_hosts_model_is_fetched_only_if_the_script_fails_here(lab, user):
+    host = lab.add("gpu")
+    user.write("train.py", (user.project / "train.py").read_text() + SAVING)
+    words = ("--on", "gpu", "--min-nodes", "2", "--exclude", "out", *PYTHON, *TRAIN)
+
+    def list_fetched():
+        return {path.name for path in user.project.glob(".gradientmail/hosts/gpu/**/*") if path.is_file()}
+
+    for _ in range(2):
+        user.run(*words).finish()
+    assert list_fetched() == {"log.txt", "result.json"}
+    assert len(list(host.home.rglob("optimizer.pt"))) == len(list(host.home.rglob("model.bin"))) == 1
+
+    user.run(*words, FAILS_AT_THE_END="1").finish(1)
+    assert "model.bin" in list_fetched()

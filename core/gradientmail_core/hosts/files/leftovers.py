@@ -4,6 +4,8 @@ Special cases (Hosts):
 
 * At each end, a host's files of up to 10 MB are fetched, and 100 MB in all. The next start moves the others aside, so
   that the script can't resume from a checkpoint that you have deleted on your computer.
+* Files of weights and checkpoints that your computer has saved too aren't fetched, and the next start deletes them on
+  the host. If your script has failed or was stopped, that holds only for checkpoints of the same step and size.
 """
 
 import os
@@ -19,6 +21,7 @@ from typing import Final
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.hosts.agent.files.mirror import FILES, SET_ASIDE
 from gradientmail_core.hosts.files.file_sizes import name_briefly
+from gradientmail_core.hosts.files.model_copies import SavedHere
 from gradientmail_core.hosts.files.outputs import CALL_BYTES, Cancelled, Output, Outputs, await_reply, make_dated_folder
 from gradientmail_core.hosts.files.transfer import PIECE_BYTES
 from gradientmail_core.hosts.options.settings import MachineSettings, make_own_folder
@@ -54,8 +57,10 @@ class Leftovers:
         self._project = project
         self._lines = lines
 
-    def collect(self, link: Link, is_cancelled: Callable[[], bool]) -> bool:
+    def collect(self, link: Link, is_cancelled: Callable[[], bool], saved: SavedHere) -> bool:
         """At the end of a run, fetch the small files, name the others, and say how much stays on the host.
+
+        The host's copies of what this computer has ``saved`` are given up instead.
 
         Returns:
             False if the host is away, or the user doesn't want to wait.
@@ -69,12 +74,19 @@ class Leftovers:
             await_reply(link, Message({"do": "greet"}), limit(ANSWER_SECONDS))
             outputs = Outputs(link, limit(FETCH_SECONDS))
             found = outputs.find(FILES, SET_ASIDE)
-            fetched = self.fetch(outputs, choose_small(found), PIECE_BYTES)
-            twins = find_twins(outputs, [output for output in found if output not in fetched], self._project)
-            self.name_rest([output for output in found if output not in fetched and output not in twins])
+            copies = {output for output in found if saved.has_version_of(output, self._project)}
+            # A model's configuration and tokenizer are beside its weights, and so may be the host's log.
+            folders = {os.path.dirname(output.name) for output in copies}
+            small = choose_small([output for output in found if output not in copies])
+            beside = [output for output in small if os.path.dirname(output.name) in folders]
+            twins = find_twins(outputs, beside, self._project)
+            fetched = self.fetch(outputs, [output for output in small if output not in twins], PIECE_BYTES)
+            twins |= find_twins(outputs, [output for output in found if output.size > SMALL_BYTES], self._project)
+            given_up = fetched | copies | twins
+            self.name_rest([output for output in found if output not in given_up])
 
             is_late = limit(2 * ANSWER_SECONDS)
-            Outputs(link, is_late).mark_fetched(fetched, in_place=twins)
+            Outputs(link, is_late).mark_fetched(given_up, in_place=twins)
             usage = await_reply(link, Message({"do": "measure", "seconds": ANSWER_SECONDS}), is_late).head
             size = ("" if usage["is_complete"] else "over ") + format_bytes(usage["size"])
             command = self.format_command(has_python=usage["has_python"])
@@ -167,13 +179,13 @@ def choose_small(outputs: Sequence[Output]) -> list[Output]:
 
 
 def find_twins(outputs: Outputs, candidates: Sequence[Output], project: Path) -> set[Output]:
-    """Return the large files that the project has here too, at the same paths, as far as time allows."""
+    """Return the files that the project has here too, at the same paths, as far as time allows."""
     twins = set()
     with suppress(Cancelled):
         for output in candidates:
             is_inside = output.path.startswith(f"{project}/")  # a host has no business with other files
             with suppress(OSError):
-                if is_inside and output.size > SMALL_BYTES and outputs.is_here_too(output):
+                if is_inside and outputs.is_here_too(output):
                     twins.add(output)
     return twins
 

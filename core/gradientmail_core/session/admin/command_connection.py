@@ -44,6 +44,7 @@ class Connection:
     Attributes:
         host: Use its mailbox for requests to the run's objects.
         store: The bare mailbox, without retries and signatures.
+        outer: The whole mailbox, with retries and without signatures.
         meter: Counts the requests.
         store_info: The store's time and settings, as far as it reports them.
         trainings: All trainings in the mailbox.
@@ -53,6 +54,7 @@ class Connection:
 
     host: Host
     store: Mailbox
+    outer: Mailbox
     meter: MeteredMailbox
     store_info: StoreInfo
     trainings: StoredTrainings
@@ -114,7 +116,7 @@ async def run_connected(
         if isinstance(store, SupportsStoreInfo) and (writes or not isinstance(store, DirectoryMailbox)):
             store_info = await store.read_store_info()
         protection = protected if isinstance(protected, ProtectedMailbox) else None
-        return await work(Connection(stage.host, store, meter, store_info, trainings, stage, protection))
+        return await work(Connection(stage.host, store, outer, meter, store_info, trainings, stage, protection))
     finally:
         notice.cancel()
         await mailbox.close()

@@ -300,7 +300,7 @@ def _follows_variable(variable: str, text: str, setting: str, used: object) -> b
         used: The value that the session uses for that setting.
     """
     match setting:
-        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt" | "evaluate":
+        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt" | "evaluate" | "resume":
             return True
         case "own_order" | "buffers" | "follow_run" | "lease_timeout" | "traffic_price" | "continue_previous":
             return True

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from gradientmail_core.engine.run import Host
-from gradientmail_core.errors import RunMismatch
+from gradientmail_core.errors import RunMismatch, RunNotFound
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.protocol.create_once import bounded_get
@@ -33,6 +33,7 @@ class StoredTrainings:
     Attributes:
         records: The valid records that were read so far, oldest first. A training may have several.
         removed: The last record of each training that the user has deleted. These have none among ``records``.
+        history: All valid records that were read so far, also those of deleted trainings.
         next_number: The number under which the next record is stored.
     """
 
@@ -42,6 +43,7 @@ class StoredTrainings:
         self._secret = secret
         self.records: list[TrainingRecord] = []
         self.removed: list[TrainingRecord] = []
+        self.history: list[TrainingRecord] = []
         self.next_number = 0
 
     async def read(self) -> None:
@@ -51,6 +53,7 @@ class StoredTrainings:
         while (body := await bounded_get(mailbox, training_key(self.next_number), MAX_RECORD_BYTES)) is not None:
             if isinstance(record := parse_training(body), TrainingRecord):
                 self.records.append(record)
+                self.history.append(record)
                 if record.is_removed:
                     self.removed.append(record)
                     self.records[:] = [other for other in self.records if other.training != record.training]
@@ -73,7 +76,7 @@ class StoredTrainings:
         if beginning.tag:
             return folder.endswith(beginning.tag)
         # Without a tag, a training has the untagged stages from its own up to that of the next untagged training.
-        others = [record.beginning for record in (*self.records, *self.removed)]
+        others = [record.beginning for record in self.history]
         if number < beginning.stage or any(folder.endswith(other.tag) for other in others if other.tag):
             return False
         return not any(beginning.stage < other.stage <= number for other in others if not other.tag)
@@ -87,14 +90,13 @@ class StoredTrainings:
         """Yield the runs of the training that a machine has joined last, newest first.
 
         Those of the trainings before it in its command follow. If no training has a run yet, this yields the mailbox
-        itself.
+        itself, or raises :class:`RunNotFound` if the user has deleted trainings.
         """
         stages = await list_stages(self._outer)
-        if len(stages) > 1:
-            await self.read()
+        await self.read()
         trainings: list[str | None] = list(dict.fromkeys(record.training for record in reversed(self.records)))
         has_run = False
-        for training in trainings or [None]:  # the newest may not have created its run yet
+        for training in trainings if self.history else [None]:  # the newest may not have created its run yet
             for beginning in self._trace_beginnings(training):
                 for number, folder in stages:
                     if self.is_part(beginning, number, folder) and (stage := await self._open(number, folder)):
@@ -102,6 +104,8 @@ class StoredTrainings:
                         yield stage
             if has_run:
                 return
+        if self.removed:
+            raise RunNotFound(f"The trainings at {self._host.mailbox.url} were removed.", "Start a new one.")
         yield StoredStage(self._host)
 
     async def follow(self, shown: StoredStage) -> StoredStage:

@@ -1,4 +1,4 @@
-"""``gradientmail gc URL``: deletes the files that crashed machines left in a run's mailbox, and compacts jobs.
+"""``gradientmail gc``: deletes the files that crashed machines left in a run's mailbox, and compacts jobs.
 
 It may run while nodes train, and can be interrupted at any time.
 
@@ -28,7 +28,8 @@ from gradientmail_core.inspect.gc_rules import (
 )
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
 from gradientmail_core.session.admin.command_connection import Connection, run_connected
-from gradientmail_core.tools.cli.shared_options import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, Url
+from gradientmail_core.tools.cli.project_run import find_project_run
+from gradientmail_core.tools.cli.shared_options import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, ProjectUrl
 from gradientmail_core.tools.console import console, write_json
 from gradientmail_core.utils.number_formatting import format_bytes
 
@@ -76,7 +77,7 @@ class CollectedGarbage:
 
 
 def collect_garbage(
-    url: Url,
+    url: ProjectUrl = None,
     /,
     *,
     dry_run: bool = False,
@@ -88,7 +89,7 @@ def collect_garbage(
     """Delete files that crashed machines left behind.
 
     Keeps everything that the run needs, and may run while nodes train. If a job has no running node, its kept models
-    are stored in less space. That downloads and uploads them.
+    are stored in less space. That downloads and uploads them. To remove whole trainings, use `gradientmail clean`.
 
     Example: `gradientmail gc s3://my-bucket/run-1 --dry-run`
 
@@ -97,6 +98,7 @@ def collect_garbage(
         older_than: Keep younger files. While a node is alive, unfinished uploads are kept for at least a day.
         checkpoints_older_than: Keep the last checkpoint of a node that may come back, if it is younger.
     """
+    url = find_project_run().url if url is None else url
     with console.status("reading the mailbox") as progress:
 
         async def collect(connection: Connection) -> CollectedGarbage:
@@ -186,7 +188,7 @@ async def find_and_delete(
         removed=removed,
         too_recent=too_recent,
         unrecognized=tuple(unrecognized),
-        notes=tuple(notes),
+        notes=tuple(dict.fromkeys(notes)),
         requests=connection.usage.requests,
     )
 

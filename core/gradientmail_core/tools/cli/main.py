@@ -27,7 +27,7 @@ COMMANDS: Final = {
     "fork": "fork:fork_job",
     "plan": "plan:plan_run",
     "gc": "gc:collect_garbage",
-    "clean": "clean:clean_hosts",
+    "clean": "clean:clean_up",
     "migrate": "migrate:migrate_run",
     "syncer": "syncer:merge_for_run",
     "invite": "members:invite_member",

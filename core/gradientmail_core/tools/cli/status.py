@@ -1,7 +1,7 @@
 """``gradientmail status``: shows how a run is doing, without writing to its mailbox."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +17,7 @@ from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status_data import RunStatus, format_age, read_status
 from gradientmail_core.inspect.store_clock import observe_clock_offset
 from gradientmail_core.session.admin.command_connection import Connection, run_connected
+from gradientmail_core.session.admin.training_list import ListedTraining, list_trainings
 from gradientmail_core.tools.cli.live_view import render_report
 from gradientmail_core.tools.cli.project_run import ProjectRun, find_project_run
 from gradientmail_core.tools.cli.report_page import render_page
@@ -31,6 +32,7 @@ from gradientmail_core.tools.cli.shared_options import (
     parse_file,
 )
 from gradientmail_core.tools.cli.status_text import format_status
+from gradientmail_core.tools.cli.training_table import format_trainings
 from gradientmail_core.tools.console import console, write_json, write_text
 
 REFRESH_SECONDS = 5.0
@@ -48,7 +50,7 @@ def show_status(
     lease_timeout: LeaseTimeout = DEFAULT_LEASE,
     json_file: JsonFile = None,
 ) -> None:
-    """Show a run's progress, its time left and its machines.
+    """Show a run's progress, its time left and its machines, and list the stored trainings.
 
     In your project, you can leave out the URL. Writes nothing to the mailbox.
 
@@ -71,14 +73,21 @@ def show_status(
             corrected = await _correct_clock(connection)
             await _follow_run(lease_timeout, watch, html, serve, port, json_file, corrected)
             return
-        status = await _read_status(connection, lease_timeout, json_file)
+        # This lists the whole mailbox, which takes long for a long job.
+        has_several = len({record.training for record in connection.trainings.history}) > 1
+        trainings = await list_trainings(connection) if has_several or json_file else []
+        trainings = [training for training in trainings if training.objects]
+        status = await _read_status(connection, lease_timeout, json_file, trainings)
         if not any(node.is_alive for node in status.nodes):
             # The nodes may only seem to be down, because this computer's clock is wrong.
             corrected = await _correct_clock(connection)
             if corrected is not connection:
-                status = await _read_status(corrected, lease_timeout, json_file)
+                status = await _read_status(corrected, lease_timeout, json_file, trainings)
         for line in format_status(status, origin=run.origin, details=details, width=console.width):
             console.print(line)
+        if len(trainings) > 1:
+            legend = "* is shown above. `gradientmail clean` removes trainings by their numbers."
+            console.print("", *format_trainings(trainings, console.width), legend, sep="\n")
 
     asyncio.run(_connect(run.url, lease_timeout, show, waits=watch or serve))
 
@@ -96,8 +105,10 @@ async def _correct_clock(connection: Connection) -> Connection:
     return connection
 
 
-async def _read_status(connection: Connection, lease_timeout: float, json_file: Path | None) -> RunStatus:
-    """Read the run's status from the mailbox, and also write it to ``json_file`` if one is given.
+async def _read_status(
+    connection: Connection, lease_timeout: float, json_file: Path | None, trainings: Sequence[ListedTraining] = ()
+) -> RunStatus:
+    """Read the run's status from the mailbox. If a ``json_file`` is given, write it there, with the ``trainings``.
 
     Raises:
         RunNotFound: If the mailbox has no run.
@@ -106,7 +117,8 @@ async def _read_status(connection: Connection, lease_timeout: float, json_file: 
     if status is None:
         raise _no_run_error(connection)
     if json_file is not None:
-        write_json(json_file, {**status.as_json(), "requests": connection.usage.requests})
+        listed = {"trainings": [training.as_json() for training in trainings]} if trainings else {}
+        write_json(json_file, {**status.as_json(), **listed, "requests": connection.usage.requests})
     return status
 
 
