@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -71,11 +72,12 @@ class StoredJob:
     async def read(self):
         return await read_mailbox(self.host, self.clock.now())
 
-    async def collect(self, mailbox=None, *, compacts=True):
+    async def collect(self, mailbox=None, *, compacts=True, writes_copies=True):
         host = replace(self.host, mailbox=mailbox or self.store)
         contents = await self.read()
         if compacts:
-            contents = replace(contents, needed=(await compact_job(host, contents, lambda text: None)).needed)
+            compaction = await compact_job(host, contents, lambda text: None, writes_copies=writes_copies)
+            contents = replace(contents, needed=compaction.needed)
         await delete_garbage(host, find_garbage(contents, 0.0, LEASE), LEASE, self.clock.now, lambda count: None)
 
     async def export(self):
@@ -142,6 +144,20 @@ def test_crashes_lose_no_model(finished, compacts):
                 assert await job.export() == models
         assert 2 < attempt < 99
         assert await job.export() == models and await job.measure() <= 5 * len(models)
+
+    finished(test)
+
+
+def test_crashes_lose_no_model_without_copies(finished):
+    async def test(job, steps):
+        models = await job.export()
+        size = await job.measure()
+        for _ in range(100):
+            with suppress(Crash):
+                await job.collect(Crashing(job.store, 1), writes_copies=False)
+                break
+            assert await job.export() == models
+        assert await job.export() == models and await job.measure() < size
 
     finished(test)
 

@@ -40,7 +40,7 @@ def clean_up(
     discard: bool = False,
     python: Annotated[str | None, Parameter(metavar="PATH")] = None,
 ) -> int:
-    """Remove stored trainings, or what your runs have left on hosts.
+    """Remove trainings, or what your runs have left on hosts.
 
     Without arguments, it only lists the project's trainings. A removed one can't be resumed or exported. The files
     that your script has saved stay.

@@ -50,7 +50,7 @@ def show_status(
     lease_timeout: LeaseTimeout = DEFAULT_LEASE,
     json_file: JsonFile = None,
 ) -> None:
-    """Show a run's progress, its time left and its machines, and list the stored trainings.
+    """Show a run's progress and machines, and list the trainings.
 
     In your project, you can leave out the URL. Writes nothing to the mailbox.
 
@@ -74,8 +74,8 @@ def show_status(
             await _follow_run(lease_timeout, watch, html, serve, port, json_file, corrected)
             return
         # This lists the whole mailbox, which takes long for a long job.
-        has_several = len({record.training for record in connection.trainings.history}) > 1
-        trainings = await list_trainings(connection) if has_several or json_file else []
+        count = len({record.training for record in connection.trainings.history})
+        trainings = await list_trainings(connection) if count > 1 or (count and json_file) else []
         trainings = [training for training in trainings if training.objects]
         status = await _read_status(connection, lease_timeout, json_file, trainings)
         if not any(node.is_alive for node in status.nodes):

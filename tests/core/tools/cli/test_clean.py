@@ -23,10 +23,11 @@ from gradientmail_core.tools.sim.node import ToyModel
 
 for rate in sys.argv[1].split("+"):
     model = ToyModel()
-    with gm.Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"]) as session:
+    first = int(os.environ.get("CHECKPOINT_STEP", 0))
+    with gm.Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], start_step=first) as session:
         if rate == "typo":
             raise NameError
-        for step in session.split(range(10)):
+        for step in session.split(range(int(os.environ.get("STEPS", 10)))):
             model._flat += float(rate)
             session.step()
             print("trained", rate)
@@ -158,6 +159,17 @@ def test_others_are_resumed_and_exported_without_the_first_and_a_middle_one(proj
     assert start("0.1", "--resume") == ["0.1"] * 10
     assert run_command(["gc", "--older-than", "1s"]) == 0
     assert list(list_trainings()) == [2, 4, 5, 6, 7, 8, 9, 10]
+
+
+def test_training_that_has_moved_to_a_checkpoint_has_both_runs(project, monkeypatch):
+    monkeypatch.setenv("STEPS", "10000")
+    start("0.8", stop="0.8")
+    monkeypatch.setenv("CHECKPOINT_STEP", "9998")
+    assert len(start("0.8", "--resume")) == 2
+
+    assert measure("stage-8-*/**/*") and list_trainings()[8]["size"] == measure("stage-[78]-*/**/*")
+    clean("8")
+    assert not list(MAILBOX.glob("stage-[78]-*"))
 
 
 def test_new_start_after_all_are_removed(project):

@@ -45,7 +45,7 @@ def test_typos_are_corrected() -> None:
 def test_errors_are_sentences(tmp_path: Path, monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_main(monkeypatch, "status", str(tmp_path)) == cli.FAILED
     assert capsys.readouterr().err.startswith("gradientmail status: There is no run at")
-    assert run_main(monkeypatch, "gc") == cli.USAGE_ERROR
+    assert run_main(monkeypatch, "fork") == cli.USAGE_ERROR
     assert "URL" in capsys.readouterr().err
 
 

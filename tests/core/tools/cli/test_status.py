@@ -37,7 +37,7 @@ def test_status_during_and_after_training(tmp_path: Path, capsys: pytest.Capture
     assert f"settings: diloco, sync_every={DILOCO.sync_every}" in output and "master_dtype" not in output
     result = json.loads(report.read_text())
     assert result["summary"].startswith("1 machine is training") and result["parameters"] == 128
-    assert result["requests"] <= 20
+    assert result["requests"] <= 21  # one asks whether the run's training was removed
     before = read_times(place)
     assert run_command(["status", str(place)]) == 0
     assert "No machine is training. Last merge: version " in capsys.readouterr().out
