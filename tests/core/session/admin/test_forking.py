@@ -16,6 +16,7 @@ from gradientmail_core.events import CheckpointOverruled
 from gradientmail_core.protocol.decision_log import Claim, Monitor, Result, Stop, decision_key, encode_entry
 from gradientmail_core.protocol.records import parse_round
 from gradientmail_core.protocol.update_checks import Suspect, UpdateChecks, UpdateSize
+from gradientmail_core.session.admin import shrinking
 from gradientmail_core.session.admin.forking import fork_run
 from gradientmail_core.tools.cli.main import run_command
 from gradientmail_core.tools.sim.node import ToyModel
@@ -82,6 +83,7 @@ def test_listed_models_are_exported_after_gc(run, capsys):
 
 
 def test_gc_compacts_an_encrypted_job_only_when_asked_to(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(shrinking, "MOST_COPIED_PARAMETERS", 0)  # a small model gets its copies without gc
     monkeypatch.setenv("GRADIENTMAIL_SECRET", "the secret of a finished job")
     run = tmp_path / "run"
     train(run, DiLoCo(sync_every=1, overlap_steps=0, delta_codec="INT8", commit_codec="auto"), encrypt=True)
