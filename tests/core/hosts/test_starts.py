@@ -149,3 +149,22 @@ def test_start_that_has_trained_nothing_holds_up_no_other(user, start_named):
     (user.project / "fail").unlink()
     edit(user)
     assert count_steps(start_named().finish()) == SAMPLES
+
+
+def test_start_that_died_before_it_had_a_run_does_not_get_the_model_of_the_next(user, start_own):
+    script = (user.project / "train.py").read_text()
+    dying = """
+if os.path.exists("die"):
+    sys.addaudithook(lambda event, args: event == "os.link" and str(args[1]).endswith("manifest.json") and os._exit(3))
+"""
+    script = script.replace("results = []", f"results = []{dying}")
+    user.write("train.py", script)
+    user.write("die", "")
+    start_own().finish(3)
+    assert any(user.project.glob(".gradientmail/run/job/trainings/*"))
+    (user.project / "die").unlink()
+    edit(user)
+    start_own().finish()
+
+    user.write("train.py", script)
+    assert count_steps(start_own(resumes=True).finish()) == SAMPLES

@@ -83,8 +83,11 @@ async def list_trainings(connection: Connection) -> list[ListedTraining]:
         own = objects[record.training]
         if any(removed.training == record.training for removed in stored.removed):
             return ListedTraining(number, record, "removed", Progress(), own, is_shown=False)
-        beginning = stored.find_beginning(record.training)
-        runs = [stage for stage in stages if own and stored.is_part(beginning, stage.number, stage.folder)]
+        runs = [
+            stage
+            for stage in stages
+            if own and stored.is_part(stored.find_beginning(record.training), stage.number, stage.folder)
+        ]
         progress = await read_progress([stage.host for stage in runs])
         state: State = "aborted" if progress.state == "lost" else progress.state
         # Before its first heartbeat, a machine shows itself only by what it uploads.

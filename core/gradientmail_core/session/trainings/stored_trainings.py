@@ -52,6 +52,7 @@ class StoredTrainings:
         mailbox = self._host.mailbox
         while (body := await bounded_get(mailbox, training_key(self.next_number), MAX_RECORD_BYTES)) is not None:
             if isinstance(record := parse_training(body), TrainingRecord):
+                self._drop_displaced(record)
                 self.records.append(record)
                 self.history.append(record)
                 if record.is_removed:
@@ -62,6 +63,12 @@ class StoredTrainings:
                 if failures % READ_ATTEMPTS:
                     continue  # read it again
             self.next_number += 1
+
+    def _drop_displaced(self, record: TrainingRecord) -> None:
+        """Forget a training that ended before it created the mailbox's first run, if ``record`` takes that place."""
+        place = (record.beginning.stage, "")
+        if not record.beginning.tag and all(other.training != record.training for other in self.history):
+            self.records[:] = [other for other in self.records if (other.beginning.stage, other.beginning.tag) != place]
 
     def find_beginning(self, training: str) -> Beginning:
         """Return where the run of the training with this id begins, after its last move to a checkpoint."""
