@@ -22,6 +22,7 @@ def rows_of(*trainers):
 
 
 @pytest.mark.parametrize("source", ["checkpoint", "remote checkpoint", "nothing"])
+@pytest.mark.usefixtures("resumes")
 def test_interrupted_job_continues(source, tmp_path):
     options = {"node": "a", "remote_checkpoint_every": 4 if source == "remote checkpoint" else None}
     settings = {**EPOCHS, "save_strategy": "steps", "save_steps": 4}

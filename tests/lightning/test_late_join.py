@@ -170,7 +170,7 @@ class TimmScheduler:
 
 @pytest.mark.parametrize("split_work", [False, True])
 @pytest.mark.parametrize("interval", ["epoch", "step"])
-def test_late_node_lets_the_module_step_its_scheduler(lightning, interval, split_work, tmp_path):
+def test_late_node_lets_the_module_step_its_scheduler(lightning, interval, split_work, tmp_path, monkeypatch):
     class Module(lightning.Module):
         def configure_optimizers(self):
             optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
@@ -189,4 +189,5 @@ def test_late_node_lets_the_module_step_its_scheduler(lightning, interval, split
         lightning.fit(module, strategy, max_epochs=epochs)
         return module.rates
 
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     assert train("first", 2) + train("late", 4) == train(None, 4)

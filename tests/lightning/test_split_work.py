@@ -77,6 +77,7 @@ def test_interrupted_job_continues(ns, has_checkpoint, tmp_path):
     assert before + after == expected
 
 
+@pytest.mark.usefixtures("resumes")
 def test_restart_amid_swa_has_its_learning_rates(ns, tmp_path):
     def fit(strategy, module):
         ns.fit(module, strategy, max_epochs=4, callbacks=[ns.pl.callbacks.StochasticWeightAveraging(0.01, 2)])

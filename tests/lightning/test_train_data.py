@@ -88,6 +88,7 @@ def test_lone_node_trains_as_the_stock_trainer(name, tmp_path):
 
 
 @pytest.mark.parametrize(("make", "has_checkpoint"), [(shuffled, True), (stream, False)])
+@pytest.mark.usefixtures("resumes")
 def test_restart_with_another_seed_completes_each_pass(make, has_checkpoint, tmp_path):
     saver = ModelCheckpoint(tmp_path, "saved", every_n_train_steps=5, enable_version_counter=False)
     first, checkpoint = Reader(fails_at=("batch", 10)), tmp_path / "saved.ckpt" if has_checkpoint else None

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from gradientmail_core.protocol.training_records import STOPPED
 from gradientmail_core.session.admin.download import download_model
 from tests.mlx.shapes import SIZES, VOCABULARY
 
@@ -135,6 +136,8 @@ def train(home, trainer, name, *, stops_after=None, seconds=0.0, min_nodes=1, ro
         values = np.sort(np.concatenate([np.ravel(tensor) for tensor in weights]))  # their layouts differ
         result["weights"] = hashlib.sha256(values.tobytes()).hexdigest()
         result["merged"] = download_model(run["mailbox"]).step
+    for mark in run["mailbox"].glob(f"**/{STOPPED}"):  # the node stands for one that was taken away
+        mark.unlink()
     return result
 
 

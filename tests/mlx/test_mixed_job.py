@@ -66,12 +66,13 @@ def test_notice_names_what_differs_in_the_optimizers(home, caplog):
 
 
 @pytest.mark.parametrize(("first", "second"), [("hf", "mlx"), ("mlx", "hf")])
-def test_other_data_is_noticed(home, first, second, caplog):
+def test_other_data_is_noticed(home, first, second, caplog, monkeypatch):
     train(home, first, "a", stops_after=2)
     train(home, second, "b", stops_after=2, rows=make_rows()[:17] + make_rows(1)[:5])
     assert "lacks the tokens of 5 of 22 compared samples" in caplog.text
 
     caplog.clear()
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     assert train(home, second, "corrected")["batches"] == STEPS - 4
     assert "differs" not in caplog.text
 
@@ -104,17 +105,19 @@ def test_launched_commands_meet_but_differ_within_a_framework(home, monkeypatch,
     monkeypatch.setenv(LAUNCHED, "")
     train(home, "hf", "a", stops_after=2)
     train(home, "mlx", "b", stops_after=2)
-    assert "another training" not in said()
+    assert "new training" not in said()
 
-    assert train(home, "mlx", "c", rate=5e-3)["batches"] == STEPS
-    assert "differs from the previous one in: learning_rate" in said()
+    with pytest.raises(RunMismatch, match="differs from this one in: learning_rate"):
+        train(home, "mlx", "c", rate=5e-3)
     assert train(home, "hf", "d")["batches"] == STEPS - 4
 
 
-def test_finished_job_of_the_other_framework_is_another_training(home, said):
-    train(home, "hf", "a")
-    assert train(home, "mlx", "b")["batches"] == STEPS
-    assert "differs from the previous one in: trainer" in said()
+def test_finished_job_of_the_other_framework_is_another_training(home):
+    first = ForkedPython(["-m", "tests.mlx.mixed_job", json.dumps({"home": str(home), "trainer": "hf", "name": "a"})])
+    assert first.wait(200) == 0
+    command = ["-m", "tests.mlx.mixed_job", json.dumps({"home": str(home), "trainer": "mlx", "name": "b"})]
+    output = ForkedPython(command, stdout=subprocess.PIPE).communicate()[0]
+    assert json.loads(output.splitlines()[-1])["batches"] == STEPS
 
 
 @pytest.mark.parametrize(("first", "second"), [("hf", "mlx"), ("mlx", "hf")])

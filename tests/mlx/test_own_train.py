@@ -57,7 +57,7 @@ def test_callback_trains_like_our_train(tmp_path):
 
 
 @pytest.mark.parametrize("has_session", [False, True])
-def test_second_node_trains_what_ctrl_c_has_left(tmp_path, has_session):
+def test_second_node_trains_what_ctrl_c_has_left(tmp_path, has_session, monkeypatch):
     class Interrupt(Reports):
         def on_train_loss_report(self, info):
             if info["iteration"] == 4:
@@ -66,6 +66,7 @@ def test_second_node_trains_what_ctrl_c_has_left(tmp_path, has_session):
     run = {"mailbox": tmp_path / "run", "split_work": True}
     with pytest.raises(KeyboardInterrupt):
         fit(make_node(tmp_path), GradientMailCallback(**run, node="a", training_callback=Interrupt()))
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS" if has_session else "GRADIENTMAIL_RESUME", "1")
     node, reports = make_node(tmp_path), Reports()
     trained = []
     options = {"training_callback": reports, "tokens": lambda batch: trained.append(batch) or 1}

@@ -2,7 +2,6 @@
 
 import pytest
 
-from gradientmail_core.errors import RunFinished
 from tests.toys.plugins import PLUGINS, TORCH, TORCH_TRAINERS, TRAINERS, soak
 from tests.toys.record import count_events
 
@@ -95,15 +94,13 @@ def test_results_that_overtake_each_other_arrive_in_order(job):
     + [soak("hf", OWN_STOPPING)],
     ids=str,
 )
+@pytest.mark.usefixtures("resumes")
 def test_early_stop_ends_the_job_for_all_and_for_good(job, options):
     job.configure(**STOPPING, **options)
     nodes = job.run_fleet(a={}, b={})
-    if job.plugin == "plain":
-        with pytest.raises(RunFinished, match=f"stopped early, at step {STOP}"):
-            job.run_here("after")
-    else:
-        nodes.append(job.run_here("after"))
-        assert nodes[-1].count("batch") == 0
+    after = job.run_here("after")
+    assert after.count("batch") == 0
+    nodes += [after] * (job.plugin != "plain")
 
     assert job.run_stock().end["step"] == STOP
     assert_like_stock(nodes, job, ends_with=STOP)

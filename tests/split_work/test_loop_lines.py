@@ -399,6 +399,7 @@ accumulate = contextlib.nullcontext
 
 
 @pytest.mark.parametrize(("tool", "ranks"), [("accelerate", None), ("accelerate", 2), ("fabric", None)])
+@pytest.mark.usefixtures("resumes")
 def test_accumulating_loop_continues_after_a_time_limit_and_after_the_end(tmp_path, tool, ranks):
     program = WRAPPED.format(setup=SETUPS[tool], ranks=ranks or 1)
     (tmp_path / "limit").touch()

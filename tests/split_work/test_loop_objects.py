@@ -197,6 +197,7 @@ print(f"<{round(average.bias.mean().item())}>")
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("resumes")
 def test_all_processes_of_a_replacement_get_the_objects(tmp_path):
     (tmp_path / "limit").touch()
     finish(fork(tmp_path, RANKS, ranks=2))

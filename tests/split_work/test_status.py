@@ -67,7 +67,7 @@ def test_finished_job_compares_the_weights_in_its_models(store, expected, tmp_pa
 
 def test_watch_follows_the_job_to_its_end(tmp_path, capsys, monkeypatch):
     def train(steps):
-        with Session(ToyModel(), mailbox=tmp_path, split_work=True, callbacks=()) as session:
+        with Session(ToyModel(), mailbox=tmp_path, split_work=True, node=f"of-{steps}", callbacks=()) as session:
             for _ in itertools.islice(session.split(range(12)), steps):
                 session.step()
 

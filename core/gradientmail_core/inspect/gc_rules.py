@@ -48,6 +48,7 @@ from gradientmail_core.protocol.job_records import find_newer_assignment
 from gradientmail_core.protocol.kept_records import KeptList, find_newer_list, make_empty_list
 from gradientmail_core.protocol.keys import (
     BLOBS,
+    CREATION,
     HEARTBEATS,
     LIVE,
     ClaimKey,
@@ -68,7 +69,6 @@ GarbageKind: TypeAlias = Literal[
 ]
 GarbageItem: TypeAlias = tuple[GarbageKind, Entry]
 
-CREATION = "creation/"
 UNITS = "units/"
 
 MAX_PARALLEL_DELETES = 16

@@ -35,6 +35,7 @@ from typing import Literal, TypeAlias, cast
 from gradientmail_core.protocol.node_names import NODE_PATTERN
 
 MANIFEST = "manifest.json"
+CREATION = "creation/"
 LIVE = "live/"
 HEARTBEATS = "live/heartbeats/"
 SNAPSHOTS = "live/deltas/"
@@ -196,7 +197,7 @@ def snapshot_prefix(round: int) -> str:
 
 def creation_key(number: int) -> str:
     """Return the key of the ``number``-th claim to create the run."""
-    return f"creation/{number}"
+    return f"{CREATION}{number}"
 
 
 def syncer_key(term: int) -> str:

@@ -74,12 +74,14 @@ class Command:
         code: The script, and the modules of its project.
         batch: The product of its options for the batch size and the accumulation.
         paths: The files that were there before the command, for each of the ``options`` that names any.
+        addresses: ``"mailbox"`` or ``"node"``, for each of the ``options`` whose value the script has passed as that.
     """
 
     options: Mapping[str, str] = field(default_factory=dict)
     code: Mapping[str, str] = field(default_factory=dict)
     batch: str = "1"
     paths: Mapping[str, Content] = field(default_factory=dict)
+    addresses: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +292,9 @@ def _parse_command(fields: Fields) -> Command:
         content = fields.object("paths").object(label)
         files, written = (content.text(name, longest=MAX_RECORD_BYTES) for name in ("files", "written"))
         paths[label] = Content(files, written, content.flag("is_output"))
-    return Command(_parse_texts(fields, "options"), _parse_texts(fields, "code"), fields.text("batch"), paths)
+    options, code = _parse_texts(fields, "options"), _parse_texts(fields, "code")
+    addresses = _parse_texts(fields, "addresses") if "addresses" in fields else {}  # new in format 13
+    return Command(options, code, fields.text("batch"), paths, addresses)
 
 
 def _parse_weights(fields: Fields, name: str) -> tuple[float, ...]:

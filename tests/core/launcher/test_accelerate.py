@@ -86,6 +86,7 @@ def test_lone_machine_is_the_stock_run(stock, tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.usefixtures("resumes")
 def test_break_waits_for_the_steps_of_a_crashed_machine(stock, tmp_path):
     (survivor,) = read(*[start(tmp_path, 2, crash=23, push_to_hub=False) for _ in range(2)])
     (late,) = read(start(tmp_path, crash=23, push_to_hub=False))
@@ -106,18 +107,21 @@ def test_machine_that_would_miss_a_switch_or_has_another_cache_stays_out(tmp_pat
     finish(start(tmp_path, resume=20, **args))
     assert "would miss what the loop sets at `epoch == args.pivot`" in finish(start(tmp_path, **args), code=1)[0]
     reseeded = change(tmp_path, "list(loader)", "torch.manual_seed(1) and list(loader)")
-    assert "This is another training" in finish(start(tmp_path, 1, reseeded, resume=20, **args))[0]
+    assert "differs from this one in: changed.py" in finish(start(tmp_path, 1, reseeded, resume=20, **args), code=1)[0]
 
 
 def test_other_cache_is_refused_while_a_machine_is_up(stock, tmp_path):
-    first = start(tmp_path, 2)
+    def start_with(seed):
+        return start(tmp_path, 2, seeded, before=f"import torch; torch.order = {seed}; ")
+
+    seeded = change(tmp_path, "list(loader)", "torch.manual_seed(torch.order) and list(loader)")
+    first = start_with(0)
     try:
         while not any(tmp_path.glob("run/live/heartbeats/*")):
             assert first.poll() is None
             time.sleep(0.1)
-        reseeded = change(tmp_path, "list(loader)", "torch.manual_seed(1) and list(loader)")
-        assert re.search("Mismatch.*seed", finish(start(tmp_path, 2, reseeded), code=1)[0], re.S)
-        one, other = read(first, start(tmp_path, 2))
+        assert re.search("Mismatch.*seed", finish(start_with(1), code=1)[0], re.S)
+        one, other = read(first, start_with(0))
     finally:
         first.kill()
     assert sorted(one.samples + other.samples) == sorted(stock.samples)
@@ -171,12 +175,13 @@ IN_FUNCTION = PLAIN.replace("for epoch in range(1, 4):", "def train_epoch(epoch)
 BY_EPOCH = IN_FUNCTION.replace("; scheduler.step()", "").replace("\nprint(", "\n    scheduler.step()\nprint(")
 
 
-def test_late_machine_gets_the_rate_of_its_epoch(tmp_path):
+def test_late_machine_gets_the_rate_of_its_epoch(tmp_path, monkeypatch):
     (program := tmp_path / "plain.py").write_text(BY_EPOCH)
     (stock,) = read(ForkedPython([str(program)], **PIPES))
     program.write_text(BY_EPOCH.replace("count += 1", "count += 1; (epoch, index) == (3, 2) and sys.exit()"))
     finish(start(tmp_path, program=program))
     program.write_text(BY_EPOCH)
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
     (late,) = read(start(tmp_path, program=program))
     assert {(hook[0], *hook[-1]) for hook in late.hooks} == {(3, *stock.hooks[-1][-1])}
 
@@ -287,6 +292,7 @@ def run_best_stock(folder, text):
     [(BEST_SIMPLE, 13, None), (BEST_EPOCH, 8, None), (BEST_STEP, 7, None), (BEST_EPOCH, 13, 2)],
     ids=["simple", "before the validation", "by steps", "ranks"],
 )
+@pytest.mark.usefixtures("resumes")
 def test_late_machine_gets_the_best_model_in_a_file_and_a_variable(text, stop, ranks, tmp_path):
     stock = run_best_stock(tmp_path, text)
     assert "The loop was left" in run_best(tmp_path, stop, ranks=ranks).communicate(280)[1]
@@ -298,6 +304,7 @@ def test_late_machine_gets_the_best_model_in_a_file_and_a_variable(text, stop, r
         assert (tmp_path / "1.txt").read_text() == str(stop if stop > 8 else -1)
 
 
+@pytest.mark.usefixtures("resumes")
 def test_two_machines_and_a_late_one_have_one_best_model(tmp_path):
     (tmp_path / "best.py").write_text(BEST_STEP.replace('"best.pt"', 'f"{os.getpid()}.pt"'))
     (tmp_path / "stop").write_text("0")
@@ -306,9 +313,9 @@ def test_two_machines_and_a_late_one_have_one_best_model(tmp_path):
 
 
 ADAPTER = """
-import json, sys, accelerate, torch
+import json, os, accelerate, torch
 
-args, accelerator, step = json.loads(sys.argv[1]), accelerate.Accelerator(cpu=True), 0
+args, accelerator, step = json.loads(os.environ["BASE"]), accelerate.Accelerator(cpu=True), 0
 torch.manual_seed(args["base"])
 base, network = torch.nn.Linear(1, 1, dtype=getattr(torch, args["dtype"])).requires_grad_(False), torch.nn.Module()
 network.shift = torch.nn.Parameter(torch.ones(4))
@@ -326,14 +333,19 @@ for epoch in range(1):
 
 
 def test_base_model_beside_its_adapter_is_compared(tmp_path, monkeypatch):
-    monkeypatch.setenv("GRADIENTMAIL_LEASE_TIMEOUT", "30")  # other arguments wait for a heartbeat
+    monkeypatch.setenv("GRADIENTMAIL_LEASE_TIMEOUT", "30")
     (program := tmp_path / "adapter.py").write_text(ADAPTER)
-    first = start(tmp_path, 2, program, base=0, dtype="float32")
+
+    def start_with(**base):  # as arguments, these would differ by themselves
+        monkeypatch.setenv("BASE", json.dumps(base))
+        return start(tmp_path, 2, program)
+
+    first = start_with(base=0, dtype="float32")
     try:
         while not any(tmp_path.glob("run/live/*")) and first.poll() is None:
             time.sleep(0.05)
-        assert "base model.0 (Linear" in finish(start(tmp_path, 2, program, base=1, dtype="float32"), code=1)[0]
-        finish(start(tmp_path, 2, program, base=0, dtype="bfloat16"), first)
+        assert "base model.0 (Linear" in finish(start_with(base=1, dtype="float32"), code=1)[0]
+        finish(start_with(base=0, dtype="bfloat16"), first)
     finally:
         first.kill()
 

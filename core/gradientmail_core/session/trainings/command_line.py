@@ -64,9 +64,16 @@ def describe_command(
     code = {SCRIPT: encode_value(os.path.basename(words[0]))}  # a library's script counts by its name
     for name, path in itertools.islice(list_code(words[0]).items(), MAX_OPTIONS):
         with suppress(OSError):
-            content = read_as_loaded(path)
-            code[name] = secrets.token_hex(6) if content is None else digest_bytes(content)  # unknown equals nothing
+            source = read_as_loaded(path)
+            code[name] = secrets.token_hex(6) if source is None else digest_bytes(source)  # unknown equals nothing
     return Command(options, code, str(batch), paths)
+
+
+def find_addresses(mailbox: str, node: str | None) -> dict[str, str]:
+    """Return the labels of this process's options whose values are the ``mailbox`` or the ``node``'s name."""
+    roles = {os.path.normpath(mailbox): "mailbox", node: "node"}
+    texts = {label: os.path.normpath(text) for _, label, text in _list_options(sys.argv[1:])}
+    return {label: roles[text] for label, text in itertools.islice(texts.items(), MAX_OPTIONS) if text in roles}
 
 
 def was_written(label: str, first: float, last: float) -> bool:
@@ -157,7 +164,7 @@ def list_code(script: str) -> dict[str, str]:
 def name_files(names: Sequence[str]) -> list[str]:
     """Return the ``names`` of differences, with this process's source files as paths, such as ``losses.py``."""
     paths = list_code(sys.argv[0])
-    return [os.path.relpath(paths[name]) if name in paths else name for name in names]
+    return list(dict.fromkeys(os.path.relpath(paths[name]) if name in paths else name for name in names))
 
 
 def _is_project_file(path: str) -> bool:

@@ -22,7 +22,7 @@ from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.training_records import Evidence, Identity
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.trainings.command_history import find_command_start
-from gradientmail_core.session.trainings.command_line import describe_command, digest_command
+from gradientmail_core.session.trainings.command_line import describe_command, digest_command, find_addresses
 
 _LIBRARIES: Final = ("torch", "transformers", "trl", "peft", "diffusers", "lightning", "pytorch_lightning", "mlx_lm")
 _commands: dict[tuple[str, ...], Identity] = {}
@@ -58,6 +58,13 @@ def add_evidence(own: Identity, model: object, *, trusts_seed: bool = True) -> I
     adapter = getattr(model, "mirrored", model)
     weights = describe_weights(adapter, find_module(adapter), trusts_seed=trusts_seed)
     return replace(own, evidence=replace(own.evidence or Evidence(), weights=weights, machine=_describe_machine()))
+
+
+def add_addresses(own: Identity, mailbox: str, node: str | None) -> Identity:
+    """Return a training's description with the options that have only named the ``mailbox`` or the ``node``."""
+    evidence = own.evidence or Evidence()
+    command = replace(evidence.command, addresses=find_addresses(mailbox, node))
+    return replace(own, evidence=replace(evidence, command=command))
 
 
 def add_data(own: Identity, data: object) -> Identity:

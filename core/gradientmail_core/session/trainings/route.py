@@ -3,12 +3,13 @@
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from typing import TypeVar
 
 from gradientmail_core.engine.min_nodes import NEXT_JOB_WAIT_SECONDS
 from gradientmail_core.protocol.training_records import Beginning
 from gradientmail_core.session.runtime.arrival import Arrival
+from gradientmail_core.session.trainings.evidence import add_addresses
 from gradientmail_core.session.trainings.run_finder import Destination, Request, RunFinder
 from gradientmail_core.session.trainings.stage import Stage
 from gradientmail_core.sinks.console_messages import JOB_MOVED
@@ -59,7 +60,8 @@ class Route(ABC):
         """Join the run of this training, or create it."""
 
         def find() -> Destination:
-            self.request = self._describe()
+            request = self._describe()
+            self.request = replace(request, identity=add_addresses(request.identity, *self.finder.addresses))
             return self.finder.find(self.request)
 
         self._find_and_enter(find)

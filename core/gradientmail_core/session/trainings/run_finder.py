@@ -62,6 +62,7 @@ class RunFinder:
         encrypt: Whether what is written gets encrypted.
 
     Attributes:
+        addresses: The mailbox and the node's name, as the script has passed them.
         has_found: Whether the training was stored before this machine came.
     """
 
@@ -78,6 +79,7 @@ class RunFinder:
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
         self._open_log = partial(open_log, mailbox, secret, encrypt, lease)
         self._key = name_history(mailbox, node)
+        self.addresses = (name_mailbox(mailbox), node)
         self._tell = tell
         self._is_own_mailbox = is_own_mailbox(name_mailbox(mailbox))
         self._wishes = Wishes(*(read_switch(name, os.environ) for name in (RESUME, CONTINUE_PREVIOUS, JOIN_ANYWAY)))
@@ -312,6 +314,8 @@ class RunFinder:
             notice = messages.describe_unfinished(progress, differences)
         beginning = log.make_beginning(request.beginning)
         record = TrainingRecord(log.host.new_nonce(), choice.after, request.identity, beginning, start)
+        if log.records:
+            log.release_creation()
         if not log.append(record):
             return None
         if notice:

@@ -102,6 +102,8 @@ class Comparison:
         data = (self._here.data, self._there.data)
         is_stream = bool(data[0] and data[1] and data[0].fields.keys().isdisjoint(data[1].fields))
         for label in {**own.options, **other.options}:
+            if label in own.addresses and own.addresses[label] == other.addresses.get(label):
+                continue
             is_same_text = own.options.get(label) == other.options.get(label)
             here = own.paths.get(label)
             there = other.paths.get(label)

@@ -18,6 +18,7 @@ from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.protocol.keys import CREATION
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import Beginning, TrainingRecord, training_key
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
@@ -82,6 +83,11 @@ class TrainingLog:
         result = self.run(create_once(self.host.mailbox, self.host.clock, key, canonical_json(record)))
         self.read()
         return isinstance(result, Created)
+
+    def release_creation(self) -> None:
+        """Delete the claims to create the mailbox's first run, so that nobody waits for a start that has died."""
+        for claim in [] if self.first_run else self.run(list_all(self.host.mailbox, CREATION)):
+            self.run(self.host.mailbox.delete(claim.key))
 
     def append_again(self, record: TrainingRecord) -> None:
         """Store a further record of a training, with its current beginning, however many nodes come first."""
