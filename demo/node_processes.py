@@ -68,6 +68,8 @@ class NodeProcesses:
         # The demo isn't installed, so the node has to find it in the repository, wherever the demo was started.
         path = os.pathsep.join(filter(None, (str(REPOSITORY), os.environ.get("PYTHONPATH"))))
         command = [sys.executable, "-m", "demo.node", f"--name={node}", *arguments]
+        # Nodes that are started separately differ in flags such as --late.
+        variables = hosts.variables if hosts else {"GRADIENTMAIL_JOIN_ANYWAY": "1"}
         with (self.logs / f"{node}.log").open("w", encoding="utf-8") as log:
             process = subprocess.Popen(
                 command,
@@ -77,7 +79,7 @@ class NodeProcesses:
                 text=True,
                 encoding="utf-8",
                 cwd=hosts.project if hosts else None,
-                env={**os.environ, "PYTHONPATH": path, **(hosts.variables if hosts else {})},
+                env={**os.environ, "PYTHONPATH": path, **variables},
                 start_new_session=True,  # Ctrl-C reaches the demo only, which then ends its nodes
             )
         assert process.stdout is not None
