@@ -56,6 +56,7 @@ def test_index_of_enumerate_is_refused_only_beside_others(tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.usefixtures("resumes")
 def test_break_leaves_no_step_of_a_crashed_machine(tmp_path):
     finish(*[start(tmp_path, crash=22) for _ in "ab"])
     assert read(start(tmp_path, 1)) == [[[], []]]

@@ -51,6 +51,7 @@ def test_one_machine_keeps_the_folder_and_the_upload(ending, ranks, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("ending", [BREAK, ""])
+@pytest.mark.usefixtures("resumes")
 def test_survivor_uploads_and_a_latecomer_does_not(ending, tmp_path):
     ending = f"if args.push_to_hub and loader.position < 16: os._exit(0)\n    {ending}"
     assert run(tmp_path, ending=ending).count("UPLOAD") == 1

@@ -10,10 +10,9 @@ from gradientmail_core.session.admin.forking import fork_run
 from gradientmail_core.tools.cli import status
 from gradientmail_core.tools.cli.main import run_command
 from tests.core.launcher.commands import finish, fork, launch
-from tests.core.launcher.test_trainings import RESUME, SAMPLES, Process, count_steps
+from tests.core.launcher.test_trainings import CONTINUE, RESUME, SAMPLES, Process, count_steps
 from tests.toys.plugins import PLUGINS
 
-CONTINUE = {"GRADIENTMAIL_CONTINUE_PREVIOUS": "1"}
 FINE_TUNING = """
 import os, signal, sys, torch, transformers
 

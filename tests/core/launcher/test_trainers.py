@@ -105,7 +105,8 @@ def test_two_nodes_share_an_unchanged_script(tmp_path, trainer):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("start", ["torchrun --nproc-per-node=2 --master-port=29617", "accelerate launch --cpu"])
-def test_processes_of_other_launchers_are_one_node(tmp_path, start):
+def test_processes_of_other_launchers_are_one_node(tmp_path, start, monkeypatch):
+    monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")  # one node has the script in a file
     (tmp_path / "job.py").write_text(JOB)
     first = launch(tmp_path, *TWO, *start.split(), "job.py", "transformers", "a", GLOO_SOCKET_IFNAME="lo")
     finish(first, fork(tmp_path, JOB, "transformers", "b", nodes=2))

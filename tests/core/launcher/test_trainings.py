@@ -22,6 +22,7 @@ SCRIPT = {"has_run": False, "hooks": [], "samples": SAMPLES, "folds": 4, "batch"
 SCRIPT |= {"rate": 0.5, "schedule": "constant", "resumes": True}
 SCRIPT |= {"monitor": "sum", "loads_best": True}  # so the first evaluation is the best
 RESUME = {"GRADIENTMAIL_RESUME": "1"}
+CONTINUE = {"GRADIENTMAIL_CONTINUE_PREVIOUS": "1"}
 SCRIPTS = {
     "plain": SCRIPT | {"has_run": True, "loop": "resuming"},
     "hf": SCRIPT | {"save_every": 10, "schedule": "trainer"},
@@ -145,7 +146,7 @@ def test_job_continues_after_the_checkpoint_of_one_machine(tmp_path, trainer, sa
 def test_training_that_has_finished_before_the_run_gives_its_model(tmp_path, trainer):
     stock = Process(tmp_path / "owner", trainer, command=None).finish()
     assert count_steps(Process(tmp_path / "owner", trainer, {}, {"fold": 1}).finish()) == [0, STEPS]
-    added = Process(tmp_path / "added", trainer, {}, {"fold": 1}, variables=RESUME).finish()
+    added = Process(tmp_path / "added", trainer, {}, {"fold": 1}, variables=CONTINUE).finish()
     assert count_steps(added) == [0, 0] and added[0].end["weights"] == stock[0].end["weights"]
 
 
@@ -169,7 +170,8 @@ def test_job_of_loops_continues_after_the_furthest_start_step(tmp_path, steps):
 
 
 @pytest.mark.soak
-def test_further_training_starts_without_a_machine_that_is_gone(tmp_path):
+def test_further_training_starts_without_a_machine_that_is_gone(tmp_path, monkeypatch):
+    monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")  # its command lacks the second training
     gone = Process(tmp_path / "gone", "plain", nodes=2)
     assert count_steps(Process(tmp_path / "left", "plain", {}, {"fold": 1}, nodes=2).finish())[1] == STEPS
     gone.finish()

@@ -31,10 +31,13 @@ def find_differences(log: TrainingLog, request: Request, training: str, *, with_
     names = min((_compare(log, request, record, with_doubts=with_doubts) for record in detailed), key=len)
     if names:
         return names
-    if _has_foreign_checkpoint(log, request, training):
+    progress = log.find_progress(training)
+    # A trainer saves its last checkpoint after the node has left, so that one doesn't show its run.
+    may_be_last = request.saved_run is None and progress.state == "finished" and own.step == progress.steps
+    if (with_doubts or not may_be_last) and _has_foreign_checkpoint(log, request, training):
         return [CHECKPOINT]
     # An unfinished training's run refuses another model by itself, and names the cause.
-    is_open = log.find_progress(training).state in ("empty", "lost") and training == log.records[-1].training
+    is_open = progress.state in ("empty", "lost") and training == log.records[-1].training
     return [MODEL] if (with_doubts or not is_open) and has_other_model(log, request, training) else []
 
 
