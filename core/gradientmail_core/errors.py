@@ -47,6 +47,10 @@ class RunNotFound(RunMismatch):
     """There is no run in the mailbox yet."""
 
 
+class RunUnfinished(RunMismatch):
+    """An unfinished training without machines is in the mailbox, and the start must say whether to continue it."""
+
+
 class RunFinished(GradientMailError):
     """The run has already reached the step at which this node's training would end."""
 

@@ -168,3 +168,21 @@ if os.path.exists("die"):
 
     user.write("train.py", script)
     assert count_steps(start_own(resumes=True).finish()) == SAMPLES
+
+
+def test_claim_before_the_training_belongs_to_the_training_that_follows(user, start_named):
+    user.write("run/.keep", "")
+    user.write("train.py", SEEDED.replace("results = []", f"results = []{UPLOAD}"))
+    assert "uploads" in interrupt(user, start_named, 3, signal.SIGTERM)
+    assert "uploads" not in interrupt(user, start_named, 1, signal.SIGTERM)
+    edit(user)
+    assert "uploads" in start_named(**RESUME).finish()
+    assert "uploads" not in start_named(**RESUME).finish()
+
+
+def test_start_that_is_refused_after_ctrl_c_leaves_the_log(user, start_named):
+    user.write("train.py", SEEDED.replace("results = []", "results = []\nprint(os.getpid(), file=open('log', 'w'))"))
+    interrupt(user, start_named, 3)
+    log = (user.project / "log").read_text()
+    start_named().finish(1)
+    assert (user.project / "log").read_text() == log

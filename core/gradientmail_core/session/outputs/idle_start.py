@@ -3,7 +3,8 @@
 Special cases (Failures):
 
 * A start that only gets a finished model keeps no earlier file that it edits in place, or writes in another thread or
-  process. Of the files that it overwrites before it reaches its training, it keeps the first 16 MB that Python opens.
+  process. Before it reaches its training, it keeps the first 16 MB of the files that Python overwrites, and none that
+  the script deletes.
 """
 
 import filecmp
@@ -16,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from gradientmail_core.errors import RunFinished
+from gradientmail_core.errors import RunFinished, RunUnfinished
 from gradientmail_core.events import join_names, logger
 from gradientmail_core.session.outputs.earlier_files import EARLIER, reserve_name, set_aside
 from gradientmail_core.session.outputs.file_watch import CACHES, LISTING, unwatch, watch
@@ -53,10 +54,10 @@ class IdleStart:
 
     @contextmanager
     def finding_run(self) -> Iterator[None]:
-        """Call :meth:`begin` if this context refuses the start because its training has finished before."""
+        """Call :meth:`begin` if this context refuses the start because of a training that has no machines."""
         try:
             yield
-        except RunFinished:
+        except (RunFinished, RunUnfinished):
             self.begin()
             raise
 

@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import sys
 from collections.abc import Callable, Coroutine
 from typing import TypeAlias
 
@@ -11,12 +12,17 @@ from gradientmail_core.protocol.create_once import Created, bounded_get, create_
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import digest
+from gradientmail_core.protocol.training_records import Evidence
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.admin.download import open_read_only
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
+from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.trainings.command_history import LATEST, read_visits
+from gradientmail_core.session.trainings.command_line import describe_command
+from gradientmail_core.session.trainings.same_training import compare_values
 from gradientmail_core.session.trainings.start import read_start
 from gradientmail_core.session.trainings.training_log import open_log
+from gradientmail_core.utils.launch_environment import CONTINUE_PREVIOUS, RESUME
 
 Request: TypeAlias = Callable[[Host], Coroutine[object, None, bool]]
 """An async function that uses a node's mailbox, and answers yes or no."""
@@ -75,11 +81,22 @@ def is_first(
 
 
 def _name_upcoming(mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None) -> str:
-    """Return a name for the training that this command has yet to join, on which its machines agree."""
+    """Return a name for the training that this command has yet to join, on which its machines agree.
+
+    Its model and data aren't known yet, so only the code and the options say whether it continues a stored one.
+    """
     start = read_start()
     if start.seeds:
         return start.seeds
+    command = describe_command(sys.argv)
+    resumes, continues = (read_switch(name, os.environ) for name in (RESUME, CONTINUE_PREVIOUS))
     with open_log(mailbox, secret, False, LEASE_TIMEOUT) as log:
-        stored = map(log.find_progress, {record.training for record in log.records})
-        ended = [progress for progress in stored if not progress.is_active and progress.state != "lost"]
-        return f"number {len(ended) + len(log.removed)}"
+        trainings = list(dict.fromkeys(record.training for record in log.history))
+        for record in reversed(log.records if resumes else log.records[-1:]):
+            progress = log.find_progress(record.training)
+            other = (record.identity.evidence or Evidence()).command
+            is_equal = not compare_values({**command.code, **command.options}, {**other.code, **other.options})
+            may_continue = continues or (is_equal and (resumes or progress.state == "lost"))
+            if progress.is_active or (may_continue and progress.state != "empty"):
+                return f"number {trainings.index(record.training)}"
+        return f"number {len(trainings)}"

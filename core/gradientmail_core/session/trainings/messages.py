@@ -5,7 +5,7 @@ import shlex
 from typing import Final
 
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
-from gradientmail_core.errors import GradientMailError, RunFinished, RunMismatch
+from gradientmail_core.errors import GradientMailError, RunFinished, RunMismatch, RunUnfinished
 from gradientmail_core.events import join_names, suggest_url
 from gradientmail_core.mailbox.urls import parse_file_url
 from gradientmail_core.protocol.training_records import HASHED, Identity
@@ -49,13 +49,13 @@ def make_refusal(reason: str, url: str, differences: str, progress: Progress) ->
             f"difference, set {JOIN_ANYWAY}=1 here. If they were just killed, {_advise_after_loss()}.",
         )
     if reason == "lost":
-        return RunMismatch(
+        return RunUnfinished(
             f"The training at {url} has lost its machines {_locate(progress)}, and differs from this one in: "
             f"{differences}.",
             f"You can {_advise_after_loss()}. Or {_advise_mailbox(url)}.",
         )
     if reason == "stopped":
-        return RunMismatch(
+        return RunUnfinished(
             f"The training at {url} was stopped with Ctrl-C {_locate(progress)}, and no difference to this one shows.",
             f"To continue it, start with {name_switch(RESUME)}. {begin}",
         )

@@ -168,7 +168,7 @@ class Comparison:
         kinship = compare_weights(own, other)
         origins = {own.origin, other.origin}
         if self._is_same_start and kinship in ("tuned", "unrelated"):
-            if kinship == "tuned" or origins & {"loaded", "trained"}:
+            if kinship == "tuned" or origins & {"loaded", "trained"} or self._own.step:
                 is_own_save = self._own.is_resumed and not self._own.step  # or any other checkpoint without a step
                 yield WEIGHTS, not is_own_save
             elif origins == {"seeded"} and not self._is_other_machine:

@@ -65,7 +65,8 @@ def encode_start(words: Sequence[str], mailbox: str, seeds: str | None, environm
     """
     time = find_process_start()
     if not is_own_mailbox(mailbox):
-        return json.dumps(asdict(Start(time, os.path.basename(words[0]))))
+        programs = [words[0], *(word for word in words[1:2] if word.endswith((".py", ".sh")))]
+        return json.dumps(asdict(Start(time, " ".join(map(os.path.basename, programs)))))
     shown = shlex.join(hide_secrets([os.path.basename(words[0]), *words[1:]], environment))[:COMMAND_CHARACTERS]
     seeds = secrets.token_hex(8) if seeds is None else seeds
     return json.dumps(asdict(Start(time, shown, digest_command(words), seeds)))

@@ -44,6 +44,7 @@ class TrainingLog:
         host: Gives access to the mailbox.
         records: The records of all trainings, oldest first.
         removed: The last record of each training that the user has deleted.
+        history: All records, also those of deleted trainings.
         find_beginning: Returns where the run of a training begins.
         first_run: The run at the mailbox itself, or None if there is none yet.
     """
@@ -55,6 +56,7 @@ class TrainingLog:
         self._stored = StoredTrainings(host, outer, secret)
         self.records = self._stored.records
         self.removed = self._stored.removed
+        self.history = self._stored.history
         self.find_beginning = self._stored.find_beginning
         self.first_run: FoundRun | None = None
         self._progress: dict[str, Progress] = {}

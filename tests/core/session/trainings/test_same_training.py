@@ -214,3 +214,9 @@ def test_record_is_read_back_or_rejected():
 def test_differences_are_named_with_readable_values(change, expected):
     own = make(**change)
     assert describe_differences(Comparison(own, make()).list_differences(), own, make()) == expected
+
+
+def test_other_checkpoint_of_the_same_step_is_another_training():
+    stored = make(step=10, is_resumed=True)
+    assert judge(make(step=10, is_resumed=True, weights=REDRAWN), stored) == OTHER
+    assert judge(make(step=20, is_resumed=True, weights=REDRAWN), stored) == EQUAL
