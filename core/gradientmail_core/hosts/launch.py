@@ -52,9 +52,10 @@ from gradientmail_core.hosts.supplies import Supplies
 from gradientmail_core.hosts.terminal.lines import Lines, tell
 from gradientmail_core.script_hosts.host_starter import STARTS_NOTHING
 from gradientmail_core.session.runtime.environment_variables import resolve_split_work
+from gradientmail_core.session.trainings.messages import advise_continuing
 from gradientmail_core.session.trainings.start import read_start
 from gradientmail_core.utils.keep_awake import keep_awake
-from gradientmail_core.utils.launch_environment import LAST_MAILBOX, RESUME, is_own_mailbox, name_switch
+from gradientmail_core.utils.launch_environment import LAST_MAILBOX, is_own_mailbox
 from gradientmail_core.utils.polling import LISTING
 
 POLL_SECONDS: Final = 0.04
@@ -179,7 +180,10 @@ class Launch:
         """Return the words that say how to continue this start's training."""
         if resolve_split_work(None, self._settings.variables) is False:
             return "run the same command again"
-        return f"start again with {name_switch(RESUME, has_flags=self._settings.script is None)}"
+        states = [*self._local.states, *self._remote_states]
+        rival_steps = max((state.rival_steps for state in states), default=0)
+        steps = sum(state.steps for state in states)
+        return advise_continuing(steps, rival_steps, has_flags=self._settings.script is None)
 
     def _note_signal(self, number: int, frame: object) -> None:
         """Record a signal. The first one raises :class:`_Signalled`, which interrupts the main loop."""

@@ -75,6 +75,7 @@ class Command:
         batch: The product of its options for the batch size and the accumulation.
         paths: The files that were there before the command, for each of the ``options`` that names any.
         addresses: ``"mailbox"`` or ``"node"``, for each of the ``options`` whose value the script has passed as that.
+        configurations: The project's small files of settings that the script has opened by itself, by their paths.
     """
 
     options: Mapping[str, str] = field(default_factory=dict)
@@ -82,6 +83,7 @@ class Command:
     batch: str = "1"
     paths: Mapping[str, Content] = field(default_factory=dict)
     addresses: Mapping[str, str] = field(default_factory=dict)
+    configurations: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +204,7 @@ class TrainingRecord:
         after: The id of the training that the same command ran before; None for the command's first.
         start: The start that has written the record. None up to format 12.
         is_removed: Whether the user has deleted the training. Its earlier records then don't count.
+        instead_of: The id of an unfinished training that differs, if the user was told how to continue that instead.
     """
 
     training: str
@@ -210,6 +213,7 @@ class TrainingRecord:
     beginning: Beginning
     start: Start | None = None
     is_removed: bool = False
+    instead_of: str | None = None
 
     @property
     def seeds(self) -> str:
@@ -258,7 +262,8 @@ def parse_training(body: bytes | str) -> TrainingRecord | Rejected:
         after = fields.optional_text("after", HEX)
         start = _parse_start(fields.object("start")) if fields.has_value("start") else None
         is_removed = "is_removed" in fields and fields.flag("is_removed")
-        return TrainingRecord(fields.text("training", HEX), after, identity, beginning, start, is_removed)
+        instead_of = fields.text("instead_of", HEX) if fields.has_value("instead_of") else None
+        return TrainingRecord(fields.text("training", HEX), after, identity, beginning, start, is_removed, instead_of)
 
     return parse_or_reject(parse)
 
@@ -292,9 +297,8 @@ def _parse_command(fields: Fields) -> Command:
         content = fields.object("paths").object(label)
         files, written = (content.text(name, longest=MAX_RECORD_BYTES) for name in ("files", "written"))
         paths[label] = Content(files, written, content.flag("is_output"))
-    options, code = _parse_texts(fields, "options"), _parse_texts(fields, "code")
-    addresses = _parse_texts(fields, "addresses") if "addresses" in fields else {}  # new in format 13
-    return Command(options, code, fields.text("batch"), paths, addresses)
+    texts = ("options", "code", *(name for name in ("addresses", "configurations") if name in fields))  # format 13
+    return Command(batch=fields.text("batch"), paths=paths, **{name: _parse_texts(fields, name) for name in texts})
 
 
 def _parse_weights(fields: Fields, name: str) -> tuple[float, ...]:

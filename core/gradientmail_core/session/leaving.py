@@ -58,11 +58,13 @@ from gradientmail_core.session.runtime.signals.spot_notices import WATCHER
 from gradientmail_core.session.runtime.training_thread import Waiting
 from gradientmail_core.session.runtime.wiring import Parts
 from gradientmail_core.session.state import SessionState
+from gradientmail_core.session.trainings.command_history import LATEST, read_visits
 from gradientmail_core.session.trainings.earlier_trainings import NewModelGuard
+from gradientmail_core.session.trainings.messages import advise_continuing
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import backup_parameters
 from gradientmail_core.utils.clock import DeadlineExceeded, SystemClock
-from gradientmail_core.utils.launch_environment import LAUNCHED, REPORT, RESUME, name_switch
+from gradientmail_core.utils.launch_environment import LAUNCHED, REPORT
 
 WARNING_BAR = "!" * 79
 """Frames the warnings that a user must not overlook."""
@@ -88,7 +90,7 @@ def _compare_endings(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
             logger.warning(
                 f"{WARNING_BAR}\nGradientMail: THE JOB IS NOT FINISHED, and no other machine trains. The model that "
                 f"your script has now contains {len(share.done):,} of the job's {share.job.steps:,} steps. To finish "
-                f"it, start again with {name_switch(RESUME)}.\n{WARNING_BAR}"
+                f"it, {_name_way_on(len(share.done))}.\n{WARNING_BAR}"
             )
         return ""
 
@@ -122,17 +124,22 @@ def _compare_endings(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
     return f"{state}. {describe_endings(endings)}".rstrip(". ")
 
 
-def _note_stop(parts: Parts, waiting: Waiting) -> None:
+def _note_stop(parts: Parts, waiting: Waiting, steps: int) -> None:
     """After Ctrl-C, mark the job as stopped, so that no start continues it unasked, and say how to ask."""
     with suppress(DeadlineExceeded, MailboxError):
         waiting.loop.run(parts.host.clock.within(INTERRUPTED_LEAVE_SECONDS, parts.host.mailbox.put(STOPPED, b"1")))
     if not (LAUNCHED in os.environ and REPORT in os.environ):  # otherwise the launcher has the last word
         atexit.unregister(_advise_resuming)
-        atexit.register(_advise_resuming)
+        atexit.register(_advise_resuming, _name_way_on(steps))
 
 
-def _advise_resuming() -> None:
-    logger.warning("GradientMail: Stopped. To continue the training, start again with %s.", name_switch(RESUME))
+def _advise_resuming(way_on: str) -> None:
+    logger.warning("GradientMail: Stopped. To continue the training, %s.", way_on)
+
+
+def _name_way_on(steps: int) -> str:
+    """Return the words that say how to continue this process's latest training, which has merged ``steps``."""
+    return advise_continuing(steps, sum(visit.rival_steps for visit in read_visits(LATEST)))
 
 
 def choose_close_timeout(given: float | None, lease_timeout: float) -> float:
@@ -495,7 +502,7 @@ class Exit:
             others = () if is_complete else joined.waiting.loop.run(find_still_training(self._parts, seconds))
             self._parts.host.emit(summarize(self._parts, joined.learner, others))
             if self._is_interrupted and self._parts.host.splits_work and not is_complete:
-                _note_stop(self._parts, joined.waiting)
+                _note_stop(self._parts, joined.waiting, self._session.global_step)
 
         TERMINATION.release_signal(self)
         self._restore_tracebacks()

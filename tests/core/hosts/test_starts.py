@@ -26,11 +26,12 @@ if gm.is_first("upload", mailbox=os.environ.get("GRADIENTMAIL_MAILBOX", "run")):
 def start_own(request, lab, user):
     """Starts the unseeded script in the project's own mailbox. Its host is missing, so this computer trains all."""
 
-    def start(*, resumes=False):
+    def start(switch=None):
         if request.param == "--on":
-            return user.run("--on", "missing", *PYTHON, *["--resume"] * resumes, "--", "python", "train.py", "[{}]")
+            flags = [f"--{switch.lower().replace('_', '-')}"] if switch else []
+            return user.run("--on", "missing", *PYTHON, *flags, "--", "python", "train.py", "[{}]")
         options = json.dumps([{"on": {"names": "missing", "python": sys.prefix}}])
-        return user.start("python", "train.py", options, **RESUME if resumes else {})
+        return user.start("python", "train.py", options, **{f"GRADIENTMAIL_{switch}": "1"} if switch else {})
 
     user.write("train.py", SCRIPT.replace("results = []", "results = []\nprint('drew', data[:6], flush=True)") + UPLOAD)
     start.switch = "--resume" if request.param == "--on" else "GRADIENTMAIL_RESUME=1"
@@ -74,7 +75,7 @@ def test_each_start_in_the_own_mailbox_trains_and_uploads_with_new_random_number
     assert count_steps(first) == count_steps(second) == SAMPLES
     assert "uploads" in first and "uploads" in second and find_draw(first) != find_draw(second)
 
-    again = start_own(resumes=True).finish()
+    again = start_own(switch="RESUME").finish()
     assert count_steps(again) == 0 and "uploads" not in again and find_draw(again) == find_draw(second)
 
 
@@ -84,7 +85,7 @@ def test_resume_takes_the_training_with_the_most_steps_and_its_random_numbers(us
     shorter = interrupt(user, start_own, 2)
     assert f"This is a new training. An earlier one has ended at step {count_steps(furthest)} of 40" in shorter
 
-    resumed = start_own(resumes=True).finish()
+    resumed = start_own(switch="RESUME").finish()
     assert count_steps(resumed) == SAMPLES - count_steps(furthest)
     assert find_draw(resumed) == find_draw(furthest) != find_draw(shorter)
 
@@ -92,7 +93,7 @@ def test_resume_takes_the_training_with_the_most_steps_and_its_random_numbers(us
 def test_resume_of_edited_code_begins_anew(user, start_own):
     interrupt(user, start_own, 2)
     edit(user)
-    output = start_own(resumes=True).finish()
+    output = start_own(switch="RESUME").finish()
     assert count_steps(output) == SAMPLES and "differs in: train.py" in output
 
 
@@ -167,7 +168,7 @@ if os.path.exists("die"):
     start_own().finish()
 
     user.write("train.py", script)
-    assert count_steps(start_own(resumes=True).finish()) == SAMPLES
+    assert count_steps(start_own(switch="RESUME").finish()) == SAMPLES
 
 
 def test_claim_before_the_training_belongs_to_the_training_that_follows(user, start_named):
@@ -186,3 +187,32 @@ def test_start_that_is_refused_after_ctrl_c_leaves_the_log(user, start_named):
     log = (user.project / "log").read_text()
     start_named().finish(1)
     assert (user.project / "log").read_text() == log
+
+
+def follow_advice(start_own, output):
+    """Start with the first switch that the last line of a stopped start names."""
+    advice = next(line for line in reversed(output.splitlines()) if "Stopped. To continue" in line).partition("(")[0]
+    return start_own(switch="CONTINUE_PREVIOUS" if "previous" in advice.lower() else "RESUME").finish()
+
+
+@pytest.mark.parametrize("changes_settings", [False, True])
+def test_printed_way_continues_the_stopped_training_beside_a_finished_one(user, start_own, changes_settings):
+    script = (user.project / "train.py").read_text()
+    user.write("train.py", script.replace("results = []", "results = []\nopen('settings.json').read()"))
+    user.write("settings.json", "1")
+    start_own().finish()
+    user.write("settings.json", str(1 + changes_settings))
+    stopped = interrupt(user, start_own, 3)
+    assert ("would take an earlier one" in stopped) != changes_settings
+
+    continued = follow_advice(start_own, stopped)
+    assert count_steps(continued) == SAMPLES - count_steps(stopped) and find_draw(continued) == find_draw(stopped)
+
+
+def test_changed_training_is_continued_after_a_new_one_has_begun_in_its_place(user, start_own):
+    first = interrupt(user, start_own, 5)
+    edit(user)
+    assert "differs in: train.py. To continue it anyway" in interrupt(user, start_own, 2)
+    again = interrupt(user, lambda: start_own(switch="CONTINUE_PREVIOUS"), 1)
+    last = start_own(switch="CONTINUE_PREVIOUS").finish()
+    assert sum(map(count_steps, (first, again, last))) == SAMPLES and find_draw(last) == find_draw(first)

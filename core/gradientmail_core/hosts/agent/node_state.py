@@ -47,6 +47,7 @@ class NodeState:
         requested_hosts: The options of each ``on=`` that the script has passed to a running launcher.
         trainings: For each mailbox, the ids of the trainings that the script has chosen there, each with whether its
             job is stored yet.
+        rival_steps: The steps of the furthest stored training that is equal to the script's.
         waits_for_lead: Whether the script waits for the machine that defines the job.
     """
 
@@ -71,6 +72,7 @@ class NodeState:
     mailboxes: list[str] = field(default_factory=list)
     requested_hosts: list[dict[str, Any]] = field(default_factory=list, repr=False)
     trainings: dict[str, dict[str, bool]] = field(default_factory=dict, repr=False)
+    rival_steps: int = 0
     waits_for_lead: bool = False
 
     @property

@@ -32,11 +32,13 @@ class Visit:
         record: The training's record, with this machine's own description.
         process: The id of the process that took part.
         has_ended: Whether that process stayed until the training's end.
+        rival_steps: The steps of the furthest other training that is equal.
     """
 
     record: TrainingRecord
     process: int
     has_ended: bool = False
+    rival_steps: int = 0
 
 
 LATEST: Final = "latest"
@@ -67,7 +69,7 @@ def write_visits(key: str, visits: list[Visit]) -> None:
     _VISITS[key] = visits
     if (path := _find_file(key)) is None:
         return
-    stored = [(canonical_json(visit.record).decode(), visit.process, visit.has_ended) for visit in visits]
+    stored = [(canonical_json(one.record).decode(), one.process, one.has_ended, one.rival_steps) for one in visits]
     draft = path.with_suffix(f".{os.getpid()}")
     try:
         path.parent.mkdir(0o700, parents=True, exist_ok=True)

@@ -19,12 +19,14 @@ from gradientmail_core.adapters.description.file_contents import describe_conten
 from gradientmail_core.protocol.training_records import IN_FILE, POSITIONAL, SCRIPT, Command, Content
 from gradientmail_core.session.trainings import machine_options
 from gradientmail_core.session.trainings.machine_options import BATCH_FACTORS, MAX_OPTIONS, encode_value, is_among
-from gradientmail_core.utils.loaded_files import read_as_loaded
+from gradientmail_core.utils.loaded_files import LOADED_FILES, read_as_loaded
 
 FILE_BYTES: Final = 1 << 20
 """How much of a file goes into the digest of a whole command."""
 CONFIGURATION_BYTES: Final = 1 << 16
 """The largest file that is read as a configuration. A larger one holds data."""
+MAX_CONFIGURATIONS: Final = 32
+"""A script that reads more such files has its data in them, and records are limited."""
 _READ_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".json", ".jsonl", ".csv", ".parquet")
 _OWN_PACKAGES: Final = ("gradientmail_core", "gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx")
 
@@ -66,7 +68,19 @@ def describe_command(
         with suppress(OSError):
             source = read_as_loaded(path)
             code[name] = secrets.token_hex(6) if source is None else digest_bytes(source)  # unknown equals nothing
-    return Command(options, code, str(batch), paths)
+    return Command(options, code, str(batch), paths, configurations=_digest_configurations(words))
+
+
+def _digest_configurations(words: Sequence[str]) -> dict[str, str]:
+    """Return digests of the project's files of settings that this process has read, unless its ``words`` name them."""
+    named = {os.path.realpath(word.rpartition("=")[2]) for word in words if word.isprintable()}
+    project = os.path.join(os.path.realpath(os.getcwd()), "")
+    digests = {
+        path.removeprefix(project): digest_bytes(content)
+        for path, content in sorted(LOADED_FILES.versions.copy().items())
+        if content is not None and path.startswith(project) and path not in named and not path.endswith(".py")
+    }
+    return dict([item for item in digests.items() if not item[0].startswith(".")][:MAX_CONFIGURATIONS])
 
 
 def find_addresses(mailbox: str, node: str | None) -> dict[str, str]:

@@ -73,6 +73,15 @@ def describe_unfinished(progress: Progress, differences: str) -> str:
     return f"{text}. To continue that instead, start with {name_switch(RESUME)}."
 
 
+def advise_continuing(steps: int, rival_steps: int, *, has_flags: bool | None = None) -> str:
+    """Return the words that say how to continue a training of ``steps``, if an equal one has ``rival_steps``."""
+    resume = name_switch(RESUME, has_flags=has_flags)
+    if 0 < steps <= rival_steps:
+        switch = name_switch(CONTINUE_PREVIOUS, has_flags=has_flags)
+        return f"start again with {switch} ({resume} would take an earlier one, which has more steps)"
+    return f"start again with {resume}"
+
+
 def _advise_after_loss() -> str:
     return (
         f"continue that training anyway with {name_switch(CONTINUE_PREVIOUS)}, or begin this one beside it with "

@@ -89,6 +89,8 @@ class RunFinder:
         """The training that this node has joined or begun, with this machine's description."""
         self._before_join: dict[str, tuple[Progress, bool]] = {}
         """For a training that a loop has joined before it showed its data, its progress then, and whether it ran."""
+        self._rival_steps = 0
+        """The steps of another equal training, which ``--resume`` takes unless this one gets further."""
         self.has_found = False
 
     def find(self, request: Request) -> Destination:
@@ -194,6 +196,8 @@ class RunFinder:
 
         @cache
         def is_equal(training: str, with_doubts: bool) -> bool:
+            if self._wishes.continues_previous:  # it has the random numbers of one training, and asks about another
+                return _is_repeat(log, request, training, with_doubts=with_doubts)
             return not find_differences(log, request, training, with_doubts=with_doubts)
 
         def ran_since_start(training: str) -> bool:
@@ -248,6 +252,10 @@ class RunFinder:
         verdict = self._decide(log, request)
         self.has_found = not isinstance(verdict, Begin)
         match verdict:
+            case Join(record) if self._wishes.continues_previous:
+                rival = _find_repeated(log, request, self._make_choice(log, request), besides=record.training)
+                self._rival_steps = log.find_progress(rival.training).steps if rival else 0
+                return replace(record, instead_of=None)
             case Join(record):
                 return record
             case Refuse(record, "finished" | "stopped") if not request.is_complete:
@@ -293,14 +301,9 @@ class RunFinder:
         choice = self._make_choice(log, request)
         start = choice.start
 
-        def is_repeat(record: TrainingRecord) -> bool:
-            """Return whether an unfinished training is equal, apart from the random numbers of its start."""
-            names = find_differences(log, request, record.training)
-            is_equal = SEEDED.issuperset(names) if record.seeds != start.seeds else not names
-            return is_equal and choice.find_progress(record.training).state in ("lost", "stopped")
-
-        repeated = choice.find_furthest(is_repeat)
-        if repeated is not None and self._wishes.resumes and repeated.start and start.seeds:
+        repeated = _find_repeated(log, request, choice)
+        is_finished = repeated is not None and choice.find_progress(repeated.training).state == "finished"
+        if repeated is not None and not is_finished and self._wishes.resumes and repeated.start and start.seeds:
             log.append_again(replace(repeated, start=replace(repeated.start, digest=start.digest)))
             raise RunMismatch(
                 "The unfinished training of this command has drawn other random numbers than this start.",
@@ -308,31 +311,33 @@ class RunFinder:
             )
 
         previous = repeated or next((record for record in reversed(log.records) if record.after == choice.after), None)
-        notice = ""
+        notice = differences = ""
         if previous and (progress := choice.find_progress(previous.training)).state in ("lost", "stopped"):
             differences = "" if repeated else _describe_differences(log, request, previous)
             notice = messages.describe_unfinished(progress, differences)
         beginning = log.make_beginning(request.beginning)
         record = TrainingRecord(log.host.new_nonce(), choice.after, request.identity, beginning, start)
+        record = replace(record, instead_of=previous.training if previous and differences else None)
         if log.records:
             log.release_creation()
         if not log.append(record):
             return None
         if notice:
             self._tell(notice)
+        self._rival_steps = choice.find_progress(repeated.training).steps if repeated else 0
         return record
 
     def _visit(self, stored: TrainingRecord, request: Request) -> TrainingRecord:
         """Note in this command's history that it takes part in ``stored``. Return that with its own description."""
         start = stored.start or replace(read_start(), seeds="")
         self._record = replace(stored, identity=request.identity, start=start)
-        write_visits(self._key, [*self._passed, Visit(self._record, os.getpid())])
+        write_visits(self._key, [*self._passed, Visit(self._record, os.getpid(), rival_steps=self._rival_steps)])
         return self._record
 
     def _report_choices(self, record: TrainingRecord, *, is_job_stored: bool) -> None:
         """Tell the launcher which trainings this command has chosen, and whether the last one's job is stored."""
         passed = {visit.record.training: True for visit in self._passed}
-        report(trainings={self._key: passed | {record.training: is_job_stored}})
+        report(trainings={self._key: passed | {record.training: is_job_stored}}, rival_steps=self._rival_steps)
 
     # -- the best model from before the checkpoint -----------------------------------------------------------
 
@@ -362,6 +367,27 @@ class RunFinder:
             while body := log.run(bounded_get(log.host.mailbox, next(keys), PART_BYTES)):
                 file.write(body)
         return body is not None
+
+
+def _find_repeated(
+    log: TrainingLog, request: Request, choice: TrainingChoice, besides: str = ""
+) -> TrainingRecord | None:
+    """Return the training that ``--resume`` would take, given the random numbers of that training's start."""
+
+    def is_wanted(record: TrainingRecord) -> bool:
+        if record.training == besides or not _is_repeat(log, request, record.training):
+            return False
+        state = choice.find_progress(record.training).state
+        return _is_repeat(log, request, record.training, with_doubts=True) if state == "finished" else state != "empty"
+
+    return choice.find_furthest(is_wanted)
+
+
+def _is_repeat(log: TrainingLog, request: Request, training: str, *, with_doubts: bool = False) -> bool:
+    """Return whether a stored training is equal, apart from the random numbers of its start."""
+    names = find_differences(log, request, training, with_doubts=with_doubts)
+    seeds = next(record.seeds for record in log.records if record.training == training)
+    return not names if seeds == read_start().seeds else SEEDED.issuperset(names)
 
 
 def _describe_differences(log: TrainingLog, request: Request, record: TrainingRecord) -> str:

@@ -85,15 +85,20 @@ class Comparison:
         """Return the names of differences that the script or the machine may have caused, such as a drawn seed.
 
         They keep no machine out of an unfinished training. But the user may have meant them, so they count before a
-        finished model is handed out.
+        finished model is handed out, and in the choice among unfinished trainings.
         """
         names = [name for name in self._compare_details() if self._may_be_drawn(name)]
+        names += self.compare_configurations()
         names += [name for name, is_certain in self._compare_weights() if not is_certain]
         if self._here.command.batch != self._there.command.batch:  # a loop may accumulate by itself
             names.append(BATCH)
         if self._other.is_resumed and not self._own.is_resumed:
             names.append(CHECKPOINT)
         return [TRAINER] if self._is_mixed else names
+
+    def compare_configurations(self) -> list[str]:
+        """Return the changed files of settings that the script opens by itself. It may also have written them."""
+        return compare_values(self._here.command.configurations, self._there.command.configurations)
 
     def compare_options(self) -> Iterator[str]:
         """Yield the options of the commands that differ. Paths count by the content of their files."""

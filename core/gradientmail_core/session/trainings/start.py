@@ -122,7 +122,10 @@ def _find_stored_seeds(mailbox: str, words: Sequence[str], environment: Mapping[
         firsts = [record for record in reversed(log.records) if record.after is None]
         trained = [record for record in firsts if log.find_progress(record.training).state != "empty"]
         if trained and read_switch(CONTINUE_PREVIOUS, environment):
-            return trained[0].seeds
+            latest = trained[0]
+            is_repeat = latest.start is not None and latest.start.digest == digest_command(words)
+            has_replaced = is_repeat and log.find_progress(latest.training).state != "finished"
+            return next((one for one in trained if has_replaced and one.training == latest.instead_of), latest).seeds
         if trained:
             return _find_furthest(log, trained, digest_command(words)).seeds
     return None
@@ -139,7 +142,8 @@ def _find_furthest(log: TrainingLog, trained: Sequence[TrainingRecord], digest: 
     def is_repeat(record: TrainingRecord) -> bool:
         return SEEDED.issuperset(Comparison.of_record(latest.identity, record).list_differences())
 
-    def count_steps(record: TrainingRecord) -> int:
-        return sum(log.find_progress(part.training).steps for part in follow_line(log.records, record))
+    def rank(record: TrainingRecord) -> tuple[bool, int]:
+        steps = sum(log.find_progress(part.training).steps for part in follow_line(log.records, record))
+        return not Comparison.of_record(latest.identity, record).compare_configurations(), steps
 
-    return max(filter(is_repeat, trained), key=count_steps)
+    return max(filter(is_repeat, trained), key=rank)

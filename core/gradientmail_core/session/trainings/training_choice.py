@@ -93,8 +93,7 @@ class TrainingChoice:
         """Return what this start does, given whether machines are working on the :meth:`find_latest` training."""
         line = self._list_line()
         if self.wishes.continues_previous:
-            trained = (record for record in self._list_here() if self._find_state(record) != "empty")
-            previous = line[0] if line and is_running else next(trained, None)
+            previous = line[0] if line and is_running else self._find_previous()
             return Join(previous) if previous else Begin()
         if self.wishes.resumes and (best := self.find_furthest(self._is_resumable)):
             return Join(best)
@@ -125,15 +124,26 @@ class TrainingChoice:
     def find_furthest(self, is_wanted: Callable[[TrainingRecord], bool]) -> TrainingRecord | None:
         """Return the wanted training with the most steps, counting those that follow it in its line.
 
-        One that comes right after this command's last training is preferred to one for which others are left out.
+        One that comes right after this command's last training is preferred to one for which others are left out, and
+        then one that is equal beyond doubt.
         """
 
-        def rank(record: TrainingRecord) -> tuple[bool, int]:
+        def rank(record: TrainingRecord) -> tuple[bool, bool, int]:
             line = follow_line(self.records, record)
-            return record.after == self.after, sum(self.find_progress(part.training).steps for part in line)
+            steps = sum(self.find_progress(part.training).steps for part in line)
+            return record.after == self.after, self.is_equal(record.training, True), steps
 
         reachable = [part for record in self._list_here() for part in follow_line(self.records, record)]
         return max(filter(is_wanted, reachable), key=rank, default=None)
+
+    def _find_previous(self) -> TrainingRecord | None:
+        """Return the latest training with steps, or the one in whose place this very command has begun that."""
+        trained = (record for record in self._list_here() if self._find_state(record) != "empty")
+        latest = next(trained, None)
+        if latest and latest.instead_of and self._find_state(latest) != "finished":
+            replaced = (record for record in self._list_here() if record.training == latest.instead_of)
+            return next(replaced, latest) if self.is_equal(latest.training, False) else latest
+        return latest
 
     def _is_resumable(self, record: TrainingRecord) -> bool:
         """Return whether a training is equal, and has steps or machines."""

@@ -151,7 +151,7 @@ def _choose(picks: Sequence[str], trainings: Sequence[ListedTraining]) -> list[L
             elif training.number in numbers:
                 raise obstacle
             else:
-                console.print(f"{obstacle.cause} It stays.")
+                console.print(f"{obstacle.cause} It stays. {obstacle.remedy}")
     return chosen
 
 
