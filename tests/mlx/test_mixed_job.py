@@ -144,7 +144,10 @@ def test_best_model_needs_the_jobs_evaluations(home):
     ],
     ids=str,
 )
-def test_two_processes_share_the_steps(home, first, second, settings):
+def test_two_processes_share_the_steps(home, first, second, settings, monkeypatch):
+    if first == second:  # their arguments differ
+        monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")
+
     def start(trainer, name, **more):
         given = {"home": str(home), "trainer": trainer, "name": name, "steps": 40, "seconds": 0.1, "min_nodes": 2}
         command = ["-m", "tests.mlx.mixed_job", json.dumps(given | settings | more)]
