@@ -107,9 +107,12 @@ def test_each_prompt_gets_its_completions_once_in_an_epoch(job, method, first, s
 
 @pytest.mark.soak
 @pytest.mark.parametrize("plugin", ["hf"])
-def test_refused_machine_names_the_change_and_leaves_no_trace(job):
+def test_refused_machine_names_the_change_and_leaves_no_trace(job, monkeypatch):
     first = job.run("first", leaves_at=3)
-    refused = job.run("refused", accumulate=1, fails=True)
+    assert "in: batch size (2 here, 4 there)" in job.run("other", accumulate=1, fails=True).output
+    with monkeypatch.context() as patch:
+        patch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
+        refused = job.run("refused", accumulate=1, fails=True)
     fitting = job.run("fitting", accumulate=1, ranks=2)
 
     assert "this machine's has 2 samples (1 process x batch size 2 x accumulation 1)" in refused.output

@@ -361,7 +361,7 @@ def check_job(device: str) -> str:
 def _collect_results(commands: Sequence[Sequence[str]], results: int) -> list[Any]:
     """Run the commands side by side, and return the JSON reports that they write.
 
-    Each command gets two more arguments: a shared folder for the reports, and ``--node=`` with its own index.
+    Each command gets two more arguments: a shared folder for the reports, and ``node=`` with its own index.
 
     Args:
         results: The number of JSON files to expect.
@@ -373,7 +373,7 @@ def _collect_results(commands: Sequence[Sequence[str]], results: int) -> list[An
         log = Path(folder, "log")
         with log.open("w") as file:
             nodes = [
-                subprocess.Popen([*command, folder, f"--node={seed}"], stdout=file, stderr=file)
+                subprocess.Popen([*command, folder, f"node={seed}"], stdout=file, stderr=file)
                 for seed, command in enumerate(commands)
             ]
         codes = _wait_for_nodes(nodes)
@@ -517,11 +517,11 @@ def main(device: str, *arguments: str) -> None:
 
     Args:
         arguments: The names of the checks to run, whose results are printed as marked lines of JSON. Or ``node`` or
-            ``trainer``, a folder and ``--node=NUMBER``, to train as one of a check's nodes.
+            ``trainer``, a folder and ``node=NUMBER``, to train as one of a check's nodes.
     """
     train = {"node": train_node, "trainer": train_job}.get(arguments[0])
     if train is not None:
-        train(device, arguments[1], int(arguments[2].removeprefix("--node=")))
+        train(device, arguments[1], int(arguments[2].removeprefix("node=")))
         return
     for name in arguments:
         print(f"\n{RESULT_MARK}{json.dumps(run_check(name, device))}", flush=True)
