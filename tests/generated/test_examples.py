@@ -80,13 +80,14 @@ PLANTED = {
         "learning rate",
     ),
     "another base model continues": (
-        "from gradientmail_core.session.trainings import same_training as m; m.compare_weights = lambda *_: 'equal'",
+        "from gradientmail_core.session.trainings import differences as m\n"
+        "m.Comparison.list_differences = m.Comparison.list_doubts = m.has_other_model = lambda *_: []",
         Example(Script("loop"), IN_TURNS, Restart("base_model", is_edit=True)),
         "optimizer steps",
     ),
     "another output folder begins again": (
         "from gradientmail_core.session.trainings.same_training import Comparison\n"
-        "if 'disk-late' in os.getcwd(): Comparison.select = lambda *_, **__: ['--output_dir']",
+        "if 'disk-late' in os.getcwd(): Comparison.list_differences = lambda _: ['--output_dir']",
         Example(Script("loop"), Fleet(False, "SIGTERM", keeps_disk=False), Restart("output_dir")),
         "restart",
     ),

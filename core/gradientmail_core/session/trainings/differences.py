@@ -72,7 +72,7 @@ def _has_foreign_checkpoint(log: TrainingLog, request: Request, training: str) -
     own = request.identity
     beginning = log.find_beginning(training)
     # A loop's checkpoint shows its run only if it holds the session's state.
-    is_unmarked = own.settings.get(TRAINER) == "loop" and request.saved_run is None
+    is_unmarked = own.settings.get(TRAINER) in ("loop", "Accelerate") and request.saved_run is None
     if own.step in (0, beginning.step) or is_unmarked or is_further(log, request, training):
         return False
     beginnings = {record.beginning for record in log.records if record.training == training}
