@@ -502,7 +502,7 @@ class Exit:
             others = () if is_complete else joined.waiting.loop.run(find_still_training(self._parts, seconds))
             self._parts.host.emit(summarize(self._parts, joined.learner, others))
             if self._is_interrupted and self._parts.host.splits_work and not is_complete:
-                _note_stop(self._parts, joined.waiting, self._session.global_step)
+                _note_stop(self._parts, joined.waiting, joined.learner.state.global_step)
 
         TERMINATION.release_signal(self)
         self._restore_tracebacks()
