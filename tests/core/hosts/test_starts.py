@@ -10,7 +10,7 @@ import pytest
 
 from tests.core.hosts.user import PYTHON
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 SAMPLES = 40
 RESUME = {"GRADIENTMAIL_RESUME": "1"}
