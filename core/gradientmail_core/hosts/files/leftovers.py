@@ -60,7 +60,7 @@ class Leftovers:
     def collect(self, link: Link, is_cancelled: Callable[[], bool], saved: SavedHere) -> bool:
         """At the end of a run, fetch the small files, name the others, and say how much stays on the host.
 
-        The host's copies of what this computer has ``saved`` are given up instead.
+        Checkpoints and weights that this computer has ``saved`` too aren't fetched, and the next start deletes them.
 
         Returns:
             False if the host is away, or the user doesn't want to wait.

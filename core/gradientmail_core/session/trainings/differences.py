@@ -50,7 +50,7 @@ def measure_detail(own: Identity, record: TrainingRecord) -> tuple[bool, ...]:
 
 
 def _compare(log: TrainingLog, request: Request, record: TrainingRecord, *, with_doubts: bool) -> list[str]:
-    """Return how one record differs from ``request``, apart from what its training has changed by itself."""
+    """Return how one record differs from ``request``. Files that its training has written don't count."""
     own = request.identity
     comparison = Comparison.of_record(own, record)
     names = comparison.list_differences() + (comparison.list_doubts() if with_doubts else [])

@@ -203,7 +203,7 @@ def are_mixed(own: Identity, other: Identity) -> bool:
 
 
 def _keep_common(identity: Identity) -> Identity:
-    """Return ``identity`` reduced to what means the same in mlx-lm and PyTorch: its length in steps.
+    """Return the part of ``identity`` that mlx-lm and PyTorch can compare: its length in steps.
 
     The run compares their models later, and the job their data and optimizers.
     """

@@ -125,7 +125,8 @@ def _find_stored_seeds(mailbox: str, words: Sequence[str], environment: Mapping[
             latest = trained[0]
             is_repeat = latest.start is not None and latest.start.digest == digest_command(words)
             has_replaced = is_repeat and log.find_progress(latest.training).state != "finished"
-            return next((one for one in trained if has_replaced and one.training == latest.instead_of), latest).seeds
+            replaced = (record for record in trained if record.training == latest.instead_of)
+            return next(replaced, latest).seeds if has_replaced else latest.seeds
         if trained:
             return _find_furthest(log, trained, digest_command(words)).seeds
     return None

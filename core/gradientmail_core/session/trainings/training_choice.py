@@ -118,7 +118,7 @@ class TrainingChoice:
         return Refuse(line[0], state) if self.is_equal(line[0].training, state == "finished") else Begin()
 
     def find_latest(self) -> TrainingRecord | None:
-        """Return the training whose state decides: the last one of the latest line. None if there is none to mind."""
+        """Return the last training of the latest line, whose state decides. None if this start can join none."""
         return next(reversed(self._list_line()), None)
 
     def find_furthest(self, is_wanted: Callable[[TrainingRecord], bool]) -> TrainingRecord | None:
