@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 from typing import NoReturn
@@ -16,13 +17,13 @@ from typing import NoReturn
 from torch import Tensor
 
 from demo.corpus import Corpus, read_corpus
-from demo.experiments import ExperimentRunner, check_unused, join_url, node_names
-from demo.model import held_out_loss
+from demo.experiments import ExperimentRunner, Scorer, check_unused, join_url, node_names
 from demo.plot import draw
 from demo.pretrained import ModelUnavailable, download
 from demo.report import Setup, as_json, as_table, describe_model
 from demo.results import Results
 from demo.settings import BUILT_IN, Settings, add_settings, settings_from
+from demo.sizing import choose_steps
 from demo.terminal import Terminal
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 
@@ -56,9 +57,14 @@ def run(options: argparse.Namespace) -> None:
     if not _provide_model(settings, terminal):
         settings = settings_from(options, BUILT_IN)
     with _provide_mailbox(options.mailbox) as mailbox:
-        setup = _make_setup(settings, options.nodes, mailbox)
+        model = settings.make_model()
+        settings = replace(settings, steps=settings.steps or choose_steps(settings, model))
+        scorer = Scorer(model.eval(), settings.sample_held_out())
+        setup = _make_setup(settings, scorer, options.nodes, mailbox)
         terminal.print_text(_describe_setup(setup, corpus))
-        runner = ExperimentRunner(settings, options.nodes, options.out / "logs", terminal)
+        runner = ExperimentRunner(
+            settings, settings.read_training_text(), scorer, options.nodes, options.out / "logs", terminal
+        )
         results = _run_experiments(runner, seeds, mailbox, options.churn)
     terminal.print_text("\n" + as_table(setup, results) + "\n")
     _write_results(setup, results, options, terminal)
@@ -122,12 +128,11 @@ def _validate_options(options: argparse.Namespace) -> tuple[int, ...]:
     return seeds
 
 
-def _make_setup(settings: Settings, nodes: int, mailbox: str) -> Setup:
-    """Build the untrained model once, to count its parameters and measure its initial loss for the report."""
-    model = settings.make_model().eval()
-    trained = sum(map(Tensor.numel, model.trained.values()))
-    total = sum(map(Tensor.numel, model.parameters()))
-    return Setup(settings, nodes, total, trained, held_out_loss(model, settings.sample_held_out()), mailbox)
+def _make_setup(settings: Settings, scorer: Scorer, nodes: int, mailbox: str) -> Setup:
+    """Count the untrained model's parameters and measure its loss, for the report."""
+    trained = sum(map(Tensor.numel, scorer.model.trained.values()))
+    total = sum(map(Tensor.numel, scorer.model.parameters()))
+    return Setup(settings, nodes, total, trained, scorer.score({}), mailbox)
 
 
 @contextmanager
@@ -157,10 +162,12 @@ def _run_experiments(runner: ExperimentRunner, seeds: Sequence[int], mailbox: st
     merged = []
     churn = None
     for seed in seeds:
-        terminal.print_text(f"\nOne node alone, seed {seed}")
+        terminal.print_text(f"\nOne node alone, seed {seed}: python -m demo.node")
         alone.append(runner.run_alone(seed))
         hosts = ",".join(node_names(runner.nodes)[1:])
-        terminal.print_text(f'\n{runner.nodes} nodes, seed {seed}: strategy=GradientMailStrategy(on="{hosts}")')
+        terminal.print_text(
+            f"\n{runner.nodes} nodes, seed {seed}: gradientmail run --on {hosts} -- python -m demo.node"
+        )
         terminal.print_text("Here, a stand-in for ssh runs the hosts on this computer.")
         merged.append(runner.run_merged(seed, join_url(mailbox, f"seed-{seed}")))
     if with_churn:

@@ -5,23 +5,29 @@ mailbox and nothing else about each other.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal, assert_never
+from typing import assert_never
 from urllib.parse import urlsplit, urlunsplit
 
-from demo.messages import Ended, Evaluated, Message, Notice, Started, Stepped
-from demo.model import held_out_loss
+import torch
+from torch import Tensor
+
+from demo.messages import Ended, Message, Notice, Started, Stepped
+from demo.model import LanguageModel, held_out_loss
+from demo.node import COPIES
 from demo.node_processes import Arrival, NodeProcesses
 from demo.results import ChurnEvent, Outcome, Point
 from demo.settings import Settings
-from demo.stand_in_hosts import open_stand_in_hosts
+from demo.stand_in_hosts import StandInHosts, open_stand_in_hosts
 from demo.terminal import Terminal
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.session import load_latest
 
+GRADIENTMAIL = (sys.executable, "-m", "gradientmail_core.tools.cli.main")
 JOIN_AT = 0.25  # share of the run after which the late node is told to join; joining takes some seconds
 KILL_AT = 0.6  # share of the run after which a node is killed, but not before the late node has joined
 EVALUATED_NODE = "a"  # the node whose loss curve is drawn
@@ -29,12 +35,12 @@ EVALUATED_NODE = "a"  # the node whose loss curve is drawn
 
 @dataclass(frozen=True, slots=True)
 class NodeReports:
-    """Everything the nodes of one experiment have reported so far, by node."""
+    """Everything the nodes of one experiment have reported so far, by node, and the time of the last report."""
 
-    curves: Mapping[str, tuple[Point, ...]] = field(default_factory=dict)
     latest: Mapping[str, Stepped] = field(default_factory=dict)
     first_steps: Mapping[str, int] = field(default_factory=dict)
     ended: Mapping[str, Ended] = field(default_factory=dict)
+    seconds: float = 0.0
 
     def step(self, node: str) -> int:
         """The last step that ``node`` reported, or 0."""
@@ -48,9 +54,6 @@ def add_message(reports: NodeReports, node: str, message: Message) -> NodeReport
             return replace(reports, first_steps={**reports.first_steps, node: step})
         case Stepped():
             return replace(reports, latest={**reports.latest, node: message})
-        case Evaluated(step, seconds, loss):
-            curve = (*reports.curves.get(node, ()), Point(step, seconds, loss))
-            return replace(reports, curves={**reports.curves, node: curve})
         case Ended():
             return replace(reports, ended={**reports.ended, node: message})
         case Notice():
@@ -60,40 +63,49 @@ def add_message(reports: NodeReports, node: str, message: Message) -> NodeReport
 
 
 @dataclass(frozen=True, slots=True)
+class Scorer:
+    """Measures losses with an untrained ``model``, after the clock has stopped."""
+
+    model: LanguageModel
+    held_out: Sequence[Tensor]
+
+    def score(self, trained: Mapping[str, Tensor]) -> float:
+        """Load these trained parameters, and return the held-out loss."""
+        self.model.load_state_dict(trained, strict=False)
+        return held_out_loss(self.model, self.held_out)
+
+
+@dataclass(frozen=True, slots=True)
 class ExperimentRunner:
-    """Runs experiments with ``nodes`` nodes, and shows their progress."""
+    """Runs experiments in which ``nodes`` nodes train on ``tokens``, and shows their progress."""
 
     settings: Settings
+    tokens: Tensor
+    scorer: Scorer
     nodes: int
     logs: Path
     terminal: Terminal
 
     def run_alone(self, seed: int) -> Outcome:
         """Train one node in plain Lightning."""
-        with NodeProcesses(self.logs / f"alone-{seed}") as processes:
-            self._start_node(processes, EVALUATED_NODE, seed, None)
-            reports = self._follow_nodes(processes)
-        return self._make_outcome(reports, seed, None)
+        with self._open_project(f"alone-{seed}") as (processes, _):
+            processes.start(EVALUATED_NODE, self._make_command(seed, "--save"), {})
+            return self._make_outcome(processes, self._follow_nodes(processes), seed, None)
 
     def run_merged(self, seed: int, mailbox: str) -> Outcome:
-        """Train with all nodes: start one script, whose ``on=`` starts the others as stand-in hosts on this computer.
-
-        The other nodes join when they have loaded the model.
-        """
+        """Put ``gradientmail run --on`` before the same command. Its hosts are stand-ins on this computer."""
         _, *host_names = node_names(self.nodes)
-        logs = self.logs / f"merged-{seed}"
-        arguments = [f"--seed={seed}", f"--mailbox={mailbox}", f"--on={','.join(host_names)}", "--curve"]
-        with open_stand_in_hosts(logs) as hosts:
-            with NodeProcesses(logs) as processes:
-                pid = processes.start(EVALUATED_NODE, [*arguments, *self.settings.arguments()], hosts)
-                self.terminal.log_event(f"started {EVALUATED_NODE}, pid {pid}, which starts {', '.join(host_names)}")
-                reports = self._follow_nodes(processes)
+        with self._open_project(f"merged-{seed}") as (processes, hosts):
+            # These hosts needn't install anything. For a real one, --on is enough.
+            local_flags = ["--python", sys.executable, "--host-folder", str(hosts.project.with_name("hosts"))]
+            run = [*GRADIENTMAIL, "run", mailbox, "--node", EVALUATED_NODE, "--on", ",".join(host_names), *local_flags]
+            command = [*run, "--", *self._make_command(seed, "--save")]
+            processes.start(EVALUATED_NODE, command, hosts.variables | self.settings.variables())
+            reports = self._follow_nodes(processes)
             for name in host_names:
                 for message in hosts.read_messages(name):
                     reports = add_message(reports, name, message)
-                    if isinstance(message, Ended):
-                        self._show_message(reports, name, message)
-        return self._make_outcome(reports, seed, mailbox)
+            return self._make_outcome(processes, reports, seed, mailbox)
 
     def run_churn(self, seed: int, mailbox: str) -> Outcome:
         """Train with nodes that are started separately. One more joins during the run, and then another is killed."""
@@ -102,7 +114,7 @@ class ExperimentRunner:
         pids: dict[str, int] = {}
         events: list[ChurnEvent] = []
         told_to_join = False
-        with NodeProcesses(self.logs / f"churn-{seed}") as processes:
+        with self._open_project(f"churn-{seed}") as (processes, _):
 
             def react(reports: NodeReports, arrival: Arrival) -> None:
                 nonlocal told_to_join
@@ -111,10 +123,10 @@ class ExperimentRunner:
                     told_to_join = True
                     processes.let_join(late)
                 if not events and late in reports.first_steps and EVALUATED_NODE in reports.latest:
-                    events.append(_make_churn_event("join", late, pids[late], reports.latest[EVALUATED_NODE]))
+                    events.append(ChurnEvent("join", late, pids[late], reports.step(EVALUATED_NODE), arrival.seconds))
                 if len(events) == 1 and progress >= KILL_AT:
                     pid = processes.kill(victim)
-                    events.append(_make_churn_event("kill", victim, pid, reports.latest[EVALUATED_NODE]))
+                    events.append(ChurnEvent("kill", victim, pid, reports.step(EVALUATED_NODE), arrival.seconds))
                     self.terminal.log_event(
                         f"killed {victim}, pid {pid}, with SIGKILL at step {reports.step(EVALUATED_NODE)}"
                     )
@@ -123,16 +135,23 @@ class ExperimentRunner:
                 pids[name] = self._start_node(processes, name, seed, mailbox)
             pids[late] = self._start_node(processes, late, seed, mailbox, "--late")
             reports = self._follow_nodes(processes, react)
-        return replace(self._make_outcome(reports, seed, mailbox), events=tuple(events))
+            return replace(self._make_outcome(processes, reports, seed, mailbox), events=tuple(events))
 
-    def _start_node(self, processes: NodeProcesses, name: str, seed: int, mailbox: str | None, *flags: str) -> int:
-        """Start a node's process and return its pid. Without a ``mailbox``, the node trains alone."""
-        arguments = [f"--seed={seed}", *self.settings.arguments(), *flags]
-        if mailbox is not None:
-            arguments += [f"--mailbox={mailbox}", f"--nodes={self.nodes}"]
-        if name == EVALUATED_NODE:
-            arguments.append("--curve")
-        pid = processes.start(name, arguments)
+    @contextmanager
+    def _open_project(self, name: str) -> Iterator[tuple[NodeProcesses, StandInHosts]]:
+        logs = self.logs / name
+        with open_stand_in_hosts(logs, self.tokens) as hosts, NodeProcesses(logs, hosts.project) as processes:
+            yield processes, hosts
+
+    def _make_command(self, seed: int, *flags: str) -> list[str]:
+        return [sys.executable, "-m", "demo.node", f"--seed={seed}", *self.settings.arguments(), *flags]
+
+    def _start_node(self, processes: NodeProcesses, name: str, seed: int, mailbox: str, *flags: str) -> int:
+        """Start a node that joins the run in ``mailbox`` by itself, and return its pid."""
+        saving = ["--save"] if name == EVALUATED_NODE else []
+        own_flags = [f"--name={name}", f"--mailbox={mailbox}", f"--nodes={self.nodes}", *saving, *flags]
+        # The nodes' commands differ on purpose.
+        pid = processes.start(name, self._make_command(seed, *own_flags), {"GRADIENTMAIL_JOIN_ANYWAY": "1"})
         self.terminal.log_event(f"started {name}, pid {pid}" + (", which will join later" if "--late" in flags else ""))
         return pid
 
@@ -142,6 +161,7 @@ class ExperimentRunner:
         """Collect and show messages until all nodes have ended; ``react`` is called after each."""
         reports = NodeReports()
         for arrival in processes.arrivals():
+            reports = replace(reports, seconds=arrival.seconds)
             if arrival.message is not None:
                 reports = add_message(reports, arrival.node, arrival.message)
                 self._show_message(reports, arrival.node, arrival.message)
@@ -153,26 +173,26 @@ class ExperimentRunner:
         match message:
             case Stepped():
                 self.terminal.show_progress(reports.latest, self.settings.steps)
-            case Evaluated(step, seconds, loss):
-                self.terminal.log_event(
-                    f"{node}: its copy from step {step} ({seconds:.0f} s) has a held-out loss of {loss:.3f}"
-                )
             case Notice(text):
                 self.terminal.log_event(text if text.startswith(f"{node} ") else f"{node}: {text}")
-            case Ended(steps, seconds):
-                self.terminal.log_event(f"{node}: finished after {seconds:.1f} s and {steps} steps of its own")
+            case Ended(steps):
+                self.terminal.log_event(f"{node}: finished after {steps} steps of its own")
             case Started():
                 pass
             case _:
                 assert_never(message)
 
-    def _make_outcome(self, reports: NodeReports, seed: int, mailbox: str | None) -> Outcome:
-        """Sum up a finished experiment. With a ``mailbox``, the loss is measured on the model that is stored there."""
-        curve = reports.curves[EVALUATED_NODE]
+    def _make_outcome(self, processes: NodeProcesses, reports: NodeReports, seed: int, mailbox: str | None) -> Outcome:
+        """Sum up a finished experiment, with the losses of the parameters that its first node has saved."""
+        curve = tuple(
+            Point(step, saved_at - processes.started_at, self.scorer.score(trained))
+            for step, saved_at, trained in torch.load(processes.project / COPIES)
+        )
+        self.terminal.log_event(f"took {reports.seconds:.1f} s, and has a held-out loss of {curve[-1].loss:.3f}")
         return Outcome(
             seed=seed,
-            loss=curve[-1].loss if mailbox is None else committed_loss(self.settings, mailbox),
-            seconds=max(ended.seconds for ended in reports.ended.values()),
+            loss=curve[-1].loss,
+            seconds=reports.seconds,
             curve=curve,
             steps={name: ended.steps for name, ended in sorted(reports.ended.items())},
             commits=0 if mailbox is None else asyncio.run(count_commits(mailbox)),
@@ -184,13 +204,6 @@ class ExperimentRunner:
 def node_names(count: int) -> list[str]:
     """Names of ``count`` nodes: ``a``, ``b``, …"""
     return [chr(ord(EVALUATED_NODE) + number) for number in range(count)]
-
-
-def committed_loss(settings: Settings, mailbox: str) -> float:
-    """Held-out loss of the latest committed model in ``mailbox``."""
-    model = settings.make_model()
-    load_latest(model, mailbox=mailbox)
-    return held_out_loss(model.eval(), settings.sample_held_out())
 
 
 async def count_commits(mailbox: str) -> int:
@@ -218,7 +231,3 @@ def join_url(mailbox: str, name: str) -> str:
     """The URL of the prefix ``name`` inside ``mailbox``, with the same query."""
     parts = urlsplit(mailbox)
     return urlunsplit(parts._replace(path=f"{parts.path.rstrip('/')}/{name}"))
-
-
-def _make_churn_event(what: Literal["join", "kill"], node: str, pid: int, observed: Stepped) -> ChurnEvent:
-    return ChurnEvent(what, node, pid, observed.step, observed.seconds)

@@ -19,27 +19,17 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Stepped:
-    """Progress after ``seconds`` of training; ``loss`` is that of the last batch.
+    """A node's progress; ``loss`` is that of the last batch.
 
     ``rounds`` counts the run's commits. ``requests`` and ``bytes`` (both directions) are this node's use of the
     mailbox.
     """
 
     step: int
-    seconds: float
     loss: float
     rounds: int = 0
     requests: int = 0
     bytes: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Evaluated:
-    """Held-out ``loss`` of the node's model, in nats per token."""
-
-    step: int
-    seconds: float
-    loss: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +44,11 @@ class Ended:
     """The node finished training and left the run. It made ``steps`` of the job's steps."""
 
     steps: int
-    seconds: float
 
 
-Message: TypeAlias = Started | Stepped | Evaluated | Notice | Ended
+Message: TypeAlias = Started | Stepped | Notice | Ended
 
-_KINDS = {kind.__name__.lower(): kind for kind in (Started, Stepped, Evaluated, Notice, Ended)}
+_KINDS = {kind.__name__.lower(): kind for kind in (Started, Stepped, Notice, Ended)}
 
 
 def to_line(message: Message) -> str:

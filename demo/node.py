@@ -1,19 +1,19 @@
-"""One node of the demo: trains the model and prints :mod:`demo.messages`.
+"""The demo's training script. It is plain Lightning, and prints :mod:`demo.messages`.
 
-    python -m demo.node --name a --on b
+    python -m demo.node                              # alone
+    gradientmail run --on b -- python -m demo.node   # on two machines
 
-The only difference between training alone and training with others is the strategy passed to the trainer. Without
-``--on`` and ``--mailbox``, the same model trains on the same data in plain Lightning.
+With ``--mailbox``, it joins a run that other nodes join by themselves.
 """
 
 import argparse
 import logging
-import os
 import sys
 import time
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
+from typing import Final
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
@@ -22,13 +22,15 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from demo.corpus import Windows
-from demo.messages import Ended, Evaluated, Message, Notice, Started, Stepped, to_line
-from demo.model import LanguageModel, held_out_loss
+from demo.messages import Ended, Message, Notice, Started, Stepped, to_line
+from demo.model import LanguageModel
 from demo.settings import LEASE_TIMEOUT_SECONDS, Settings, add_settings, settings_from
-from demo.stand_in_hosts import HOST_FOLDER
 from gradientmail_core.errors import GradientMailError
-from gradientmail_core.events import NodeAppeared, NodeGone
-from gradientmail_lightning import GradientMailStrategy, Hosts
+
+TOKENS: Final = "tokens.pt"
+"""The file with the training text."""
+COPIES: Final = "copies.pt"
+"""The file with the result: for some steps, the step, its time since 1970, and the trained parameters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,19 +39,18 @@ class NodeOptions:
 
     name: str
     seed: int
-    on: str | None
     mailbox: str | None
     nodes: int
     late: bool
-    curve: bool
+    save: bool
 
 
 def train(settings: Settings, options: NodeOptions) -> None:
     """Train until the job's ``settings.steps`` steps are done, by this node or by others."""
     seed_everything(options.seed, verbose=False)
     model = settings.make_model()
-    windows = Windows(settings.read_training_text(), settings.context + 1)
-    reporter = ProgressReporter(model, settings.evaluate_every if options.curve else None)
+    windows = Windows(torch.load(TOKENS), settings.context + 1)
+    reporter = ProgressReporter(model, max(settings.steps // settings.curve_points, 1))
     trainer = Trainer(
         max_steps=settings.steps,
         strategy=make_strategy(settings, options),
@@ -65,24 +66,18 @@ def train(settings: Settings, options: NodeOptions) -> None:
     )
     if options.late:
         sys.stdin.readline()
-    reporter.start_clock()
     trainer.fit(model, DataLoader(windows, settings.batch, shuffle=True))
     reporter.report_end(settings.steps)
-    is_host = getattr(trainer.strategy, "node", options.name) != options.name
-    if options.curve and not is_host:
-        reporter.report_curve(settings.sample_held_out())
+    if options.save:
+        torch.save(reporter.copies, COPIES)
 
 
 def make_strategy(settings: Settings, options: NodeOptions) -> Strategy | str:
-    """Return the strategy that starts the hosts, or that joins the run in the mailbox, or Lightning's own."""
-    if options.on is not None:
-        # These hosts are this computer, so they needn't install anything. For a real one, on="gpu-2" is enough.
-        hosts = Hosts(options.on, python=sys.executable, host_folder=os.path.abspath(HOST_FOLDER))
-        return GradientMailStrategy(
-            on=hosts, node=options.name, mailbox=options.mailbox, algorithm=settings.algorithm()
-        )
+    """Return Lightning's own strategy, or the one that joins the run in the mailbox."""
     if options.mailbox is None:
         return "auto"
+    from gradientmail_lightning import GradientMailStrategy
+
     return GradientMailStrategy(
         mailbox=options.mailbox,
         algorithm=settings.algorithm(),
@@ -93,22 +88,14 @@ def make_strategy(settings: Settings, options: NodeOptions) -> Strategy | str:
 
 
 class ProgressReporter(Callback):
-    """Prints messages about the node's progress.
+    """Prints messages about the node's progress, and copies the trained parameters every ``copy_every`` steps."""
 
-    Every ``copy_every`` steps, it copies the trained parameters. They are evaluated after the clock has stopped.
-    """
-
-    def __init__(self, model: LanguageModel, copy_every: int | None) -> None:
+    def __init__(self, model: LanguageModel, copy_every: int) -> None:
         self._model = model
         self._copy_every = copy_every
-        self._copies: list[tuple[int, float, dict[str, Tensor]]] = []
+        self.copies: list[tuple[int, float, dict[str, Tensor]]] = []
         self._step = 0
         self._own_steps = 0
-        self._started = 0.0
-
-    def start_clock(self) -> None:
-        """Start measuring time, before the node joins."""
-        self._started = time.monotonic()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report that the node has joined."""
@@ -127,32 +114,23 @@ class ProgressReporter(Callback):
         self._step = trainer.global_step
         print_message(self._make_step_message(trainer.callback_metrics))
         every = self._copy_every
-        has_passed_multiple = every and before // every < self._step // every  # the job's step can jump
-        if has_passed_multiple and self._step < trainer.max_steps:
+        has_passed_multiple = before // every < self._step // every  # the job's step can jump
+        if has_passed_multiple and self._step + every <= trainer.max_steps:
             self._copy_parameters(self._step)
 
     def report_end(self, step: int) -> None:
         """Report that the job has ended at ``step``, and that the node has left the run."""
         self._copy_parameters(step)
-        print_message(Ended(self._own_steps, self._seconds()))
-
-    def report_curve(self, held_out: Sequence[Tensor]) -> None:
-        """Report the held-out loss of each copy."""
-        for step, seconds, parameters in self._copies:
-            self._model.load_state_dict(parameters, strict=False)
-            print_message(Evaluated(step, seconds, held_out_loss(self._model.eval(), held_out)))
+        print_message(Ended(self._own_steps))
 
     def _copy_parameters(self, step: int) -> None:
         parameters = {name: weight.detach().clone() for name, weight in self._model.trained.items()}
-        self._copies.append((step, self._seconds(), parameters))
-
-    def _seconds(self) -> float:
-        return time.monotonic() - self._started
+        self.copies.append((step, time.time(), parameters))
 
     def _make_step_message(self, metrics: Mapping[str, Tensor]) -> Stepped:
         names = ("round", "requests", "bytes_up", "bytes_down")
         rounds, requests, up, down = (int(metrics.get(f"gradientmail/{name}", 0)) for name in names)
-        return Stepped(self._step, self._seconds(), float(metrics["loss"]), rounds, requests, up + down)
+        return Stepped(self._step, float(metrics["loss"]), rounds, requests, up + down)
 
 
 class LogForwarder(logging.Handler):
@@ -160,6 +138,8 @@ class LogForwarder(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print one log record."""
+        from gradientmail_core.events import NodeAppeared, NodeGone  # the run alone doesn't load the library
+
         match record.args:
             case (NodeAppeared() | NodeGone(left=True),):
                 pass
@@ -174,16 +154,16 @@ def print_message(message: Message) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one node and return the exit code. Errors are printed to standard error."""
-    parser = argparse.ArgumentParser(prog="python -m demo.node", description="Train one node of the demo.")
-    parser.add_argument("--name", required=True, help="the node's name")
-    parser.add_argument("--on", help="comma-separated hosts that this node starts")
-    parser.add_argument("--mailbox", help="URL of the run's mailbox (default: train alone)")
+    parser = argparse.ArgumentParser(prog="python -m demo.node", description=f"Train on the text in {TOKENS}.")
+    parser.add_argument("--name", default="a", help="the node's name in the mailbox")
+    parser.add_argument("--mailbox", help="URL of a run's mailbox")
     parser.add_argument("--nodes", type=int, default=1, help="number of nodes that start together")
     parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")
     parser.add_argument("--late", action="store_true", help="join once a line arrives on standard input")
-    parser.add_argument("--curve", action="store_true", help="report the held-out loss over time, after the training")
+    parser.add_argument("--save", action="store_true", help=f"write the result to {COPIES}")
     add_settings(parser)
     options = parser.parse_args(argv)
+
     torch.set_num_threads(1)
     configure_logging()
     try:

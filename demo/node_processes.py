@@ -3,10 +3,9 @@
 import os
 import queue
 import subprocess
-import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,10 +13,8 @@ from types import TracebackType
 from typing import Self, TextIO
 
 from demo.messages import Message, from_line
-from demo.stand_in_hosts import StandInHosts
 from gradientmail_core.errors import GradientMailError
 
-REPOSITORY = Path(__file__).resolve().parent.parent
 LEAVE_SECONDS = 15.0
 
 
@@ -36,17 +33,18 @@ class Arrival:
 
 @dataclass(slots=True)
 class NodeProcesses:
-    """The processes of one experiment, by node name. Their standard error is written to files in ``logs``.
+    """The processes of one experiment, by node name. They start in ``project``, and write their errors to ``logs``.
 
     Use it as a context manager: on exit, nodes that still run are asked to leave (SIGTERM) and killed if they don't.
     """
 
     logs: Path
+    project: Path
     _running: dict[str, subprocess.Popen[str]] = field(default_factory=dict)
     _arrivals: queue.SimpleQueue[Arrival] = field(default_factory=queue.SimpleQueue)
     _readers: list[threading.Thread] = field(default_factory=list)
     _killed: set[str] = field(default_factory=set)
-    _started: float = field(default_factory=time.monotonic)
+    started_at: float = field(default_factory=time.time)
 
     def __enter__(self) -> Self:
         self.logs.mkdir(parents=True, exist_ok=True)
@@ -63,13 +61,8 @@ class NodeProcesses:
         for reader in self._readers:
             reader.join()
 
-    def start(self, node: str, arguments: Sequence[str], hosts: StandInHosts | None = None) -> int:
-        """Start a node and return its pid. A node that starts further nodes with ``on=`` needs their ``hosts``."""
-        # The demo isn't installed, so the node has to find it in the repository, wherever the demo was started.
-        path = os.pathsep.join(filter(None, (str(REPOSITORY), os.environ.get("PYTHONPATH"))))
-        command = [sys.executable, "-m", "demo.node", f"--name={node}", *arguments]
-        # Nodes that are started separately differ in flags such as --late.
-        variables = hosts.variables if hosts else {"GRADIENTMAIL_JOIN_ANYWAY": "1"}
+    def start(self, node: str, command: Sequence[str], variables: Mapping[str, str]) -> int:
+        """Start a node's command with these further environment ``variables``, and return its pid."""
         with (self.logs / f"{node}.log").open("w", encoding="utf-8") as log:
             process = subprocess.Popen(
                 command,
@@ -78,8 +71,8 @@ class NodeProcesses:
                 stderr=log,
                 text=True,
                 encoding="utf-8",
-                cwd=hosts.project if hosts else None,
-                env={**os.environ, "PYTHONPATH": path, **variables},
+                cwd=self.project,
+                env={**os.environ, **variables},
                 start_new_session=True,  # Ctrl-C reaches the demo only, which then ends its nodes
             )
         assert process.stdout is not None
@@ -125,7 +118,7 @@ class NodeProcesses:
         self._add_arrival(node, None)
 
     def _add_arrival(self, node: str, message: Message | None) -> None:
-        self._arrivals.put(Arrival(node, time.monotonic() - self._started, message))
+        self._arrivals.put(Arrival(node, time.time() - self.started_at, message))
 
     def _check_exit(self, node: str) -> None:
         code = self._running[node].wait()

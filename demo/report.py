@@ -61,7 +61,7 @@ def as_table(setup: Setup, results: Results) -> str:
         [_format_churn_event(event) for event in results.churn.events] if results.churn else [],
         [
             summarize(setup, results),
-            "Times include starting the hosts, which matters only in a job this short.",
+            "Times are those of the whole commands, with their imports and the start of the hosts.",
         ],
     )
     return "\n\n".join("\n".join(lines) for lines in sections if lines)

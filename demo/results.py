@@ -1,7 +1,6 @@
 """The demo's measurements as plain values.
 
-Losses are in nats per token, on the held-out sample. Seconds are wall-clock time since a node called ``trainer.fit``.
-They include joining and leaving, but not loading the model or evaluating it.
+Losses are in nats per token, on the held-out sample. Seconds are wall-clock time since the command was started.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,7 +20,7 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class ChurnEvent:
-    """A node that joined late or was killed. ``step`` and ``seconds`` are those of the node whose curve is drawn."""
+    """A node that joined late or was killed. ``step`` is that of the node whose curve is drawn."""
 
     what: Literal["join", "kill"]
     node: str
@@ -35,8 +34,8 @@ class Outcome:
     """The result of one training run.
 
     Attributes:
-        loss: The loss of the final model: the node's own if it trained alone, else the one committed in the mailbox.
-        seconds: The time of the last node to finish.
+        loss: The loss of the model that the first node's script has saved.
+        seconds: The time until the last command has ended.
         curve: The loss curve of the first node.
         steps: How many steps each node has trained itself.
         requests: The total over all nodes, up to the last report of each. The same holds for ``bytes``.

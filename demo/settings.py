@@ -3,23 +3,24 @@
 import argparse
 import os
 from dataclasses import dataclass, fields, replace
+from typing import Any
 
 from torch import Tensor
 
+import gradientmail_core as gm
 from demo.corpus import read_corpus, sample_windows
 from demo.model import ByteGPT, LanguageModel, ModelSize
 from demo.pretrained import PretrainedNetwork, tokenize
-from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.errors import ConfigurationError
 
 LEASE_TIMEOUT_SECONDS = 6.0
 BUILT_IN = "built-in"
-# More than the default job reads. Tokenizing all of the corpus would take each node several seconds.
+# More than the default job reads. Tokenizing all of the corpus would take several seconds.
 TOKENIZED_BYTES = 1 << 20
 
 HELP = {
     "model": f"name or folder of a pretrained causal language model, or {BUILT_IN}",
-    "steps": "optimizer steps of the whole job",
+    "steps": "optimizer steps of the whole job; with 0, as many as take one node a good two minutes",
     "batch": "windows per batch",
     "context": "tokens per window",
     "width": "width of the built-in model, a multiple of 32; selects that model",
@@ -28,7 +29,7 @@ HELP = {
     "lr_warmup": "steps until the learning rate reaches --lr",
     "sync_every": "steps between two merges of a fragment; with 0, the run chooses",
     "fragments": "number of parts of the model that are merged in turn; with 0, the run chooses",
-    "evaluate_every": "steps between two points of the loss curve",
+    "curve_points": "points of the loss curve",
     "evaluation_windows": "held-out windows per evaluation",
 }
 CHOSEN_BY_THE_RUN = ("sync_every", "fragments")
@@ -42,7 +43,7 @@ class Settings:
     """
 
     model: str = "distilbert/distilgpt2"
-    steps: int = 200
+    steps: int = 0
     batch: int = 1
     context: int = 48
     width: int = 160
@@ -51,13 +52,13 @@ class Settings:
     lr_warmup: int = 20
     sync_every: int = 0
     fragments: int = 0
-    evaluate_every: int = 100
-    evaluation_windows: int = 16
+    curve_points: int = 4
+    evaluation_windows: int = 32
 
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)
-            may_be_zero = field.name in (*CHOSEN_BY_THE_RUN, "lr_warmup")
+            may_be_zero = field.name in (*CHOSEN_BY_THE_RUN, "lr_warmup", "steps")
             if field.name != "model" and not (value > 0 or (value == 0 and may_be_zero)):
                 raise ConfigurationError(f"{_flag(field.name)} is {value}.", "Use a number above 0.")
 
@@ -65,12 +66,20 @@ class Settings:
     def is_pretrained(self) -> bool:
         return self.model != BUILT_IN
 
-    def algorithm(self) -> DiLoCo:
+    def algorithm(self) -> "gm.DiLoCo":
         """Return the DiLoCo settings: the library's defaults, unless ``sync_every`` or ``fragments`` is set.
 
         Raises :class:`ConfigurationError` for impossible values.
         """
-        return DiLoCo(**{name: getattr(self, name) for name in CHOSEN_BY_THE_RUN if getattr(self, name)})
+        return gm.DiLoCo(**self._merge_settings)
+
+    def variables(self) -> dict[str, str]:
+        """Return the same settings as variables for ``gradientmail run``."""
+        return {f"GRADIENTMAIL_{name.upper()}": str(value) for name, value in self._merge_settings.items()}
+
+    @property
+    def _merge_settings(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in CHOSEN_BY_THE_RUN if getattr(self, name)}
 
     def make_model(self) -> LanguageModel:
         """A new model. Weights that aren't pretrained come from torch's global random generator."""
@@ -96,9 +105,7 @@ class Settings:
         return tokenize(self.model, text[:TOKENIZED_BYTES]) if self.is_pretrained else text
 
 
-BUILT_IN_SETTINGS = Settings(
-    model=BUILT_IN, steps=800, batch=8, context=64, lr_warmup=80, evaluate_every=100, evaluation_windows=128
-)
+BUILT_IN_SETTINGS = Settings(model=BUILT_IN, batch=8, context=64, lr_warmup=80, evaluation_windows=128)
 
 
 def add_settings(parser: argparse.ArgumentParser) -> None:

@@ -1,4 +1,4 @@
-"""Hosts for ``on=`` that are this computer, so that the demo needs no second machine and no ssh server."""
+"""Hosts for ``--on`` that are this computer, so that the demo needs no second machine and no ssh server."""
 
 import os
 import shutil
@@ -8,7 +8,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import torch
+from torch import Tensor
+
 from demo.messages import Message, from_line
+from demo.node import TOKENS
 
 HOST_FOLDER = "../hosts"
 """The folder in which the hosts keep their files, relative to the temporary project."""
@@ -38,12 +42,13 @@ class StandInHosts:
 
 
 @contextmanager
-def open_stand_in_hosts(logs: Path) -> Iterator[StandInHosts]:
-    """Make a temporary project with the demo's code. Afterwards, the hosts' output is copied to ``logs``."""
+def open_stand_in_hosts(logs: Path, tokens: Tensor) -> Iterator[StandInHosts]:
+    """Make a temporary project with the demo's code and ``tokens``. The hosts' output is later copied to ``logs``."""
     with tempfile.TemporaryDirectory(prefix="gradientmail-demo-", ignore_cleanup_errors=True) as temporary:
         project = Path(temporary, "project")
         programs = Path(temporary, "bin")
         shutil.copytree(Path(__file__).parent, project / "demo", ignore=shutil.ignore_patterns("__pycache__"))
+        torch.save(tokens, project / TOKENS)
         programs.mkdir()
         (programs / "ssh").write_text(_SSH)
         (programs / "ssh").chmod(0o755)

@@ -31,8 +31,8 @@ from gradientmail_core.plugin import TrainerOptions, Training
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session import Algorithm
 from gradientmail_core.session.driver.first_day import make_clock
+from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_hf import console, internals

@@ -10,11 +10,12 @@ The trainer also continues at the run's position within the epoch. Then epochs e
 ``ReduceLROnPlateau`` isn't moved, because it depends on metrics that this node hasn't seen.
 """
 
+import functools
 import inspect
 import itertools
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,8 +50,12 @@ class FastForward:
 
 def find_stepped_schedulers(trainer: Trainer) -> list[LRScheduler]:
     """Return the schedulers that the trainer steps after each optimizer step, so not those that need metrics."""
-    schedulers = get_schedulers(trainer)
-    return [scheduler for scheduler in schedulers if "metrics" not in inspect.signature(scheduler.step).parameters]
+    return [scheduler for scheduler in get_schedulers(trainer) if not _takes_metrics(type(scheduler).step)]
+
+
+@functools.cache
+def _takes_metrics(step: Callable[..., object]) -> bool:
+    return "metrics" in inspect.signature(step).parameters
 
 
 def skip_schedules(trainer: Trainer, start: int, stop: int) -> None:

@@ -25,8 +25,8 @@ from gradientmail_core.adapters.data.shared_queue_dataset import (
 )
 from gradientmail_core.adapters.data.torch_elastic_batches import BatchSizeFn
 from gradientmail_core.patterns.shared_passes import SharedPasses
-from gradientmail_core.session import Algorithm
 from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_lightning.internals import interruptible_waits
 from gradientmail_lightning.late_join import fast_forward_epochs
 

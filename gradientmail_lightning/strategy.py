@@ -39,8 +39,8 @@ from gradientmail_core.plugin import TrainerOptions, Training
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session import Algorithm
 from gradientmail_core.session.node_session import NodeProcesses, SingleProcess
+from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.environment_variables import SettingValue, algorithm_from_settings
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION
 from gradientmail_core.session.trainings.stage import Stage

@@ -22,8 +22,8 @@ from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback, join_names
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session import Algorithm
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
+from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_mlx import data

@@ -43,8 +43,8 @@ from gradientmail_core.plugin import Identity, TrainerAccess, TrainerOptions, Tr
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session import Algorithm
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.trainings.evidence import add_command
 from gradientmail_core.session.trainings.machine_options import select_values

@@ -30,6 +30,7 @@ RARELY_IMPORTED = (
     "|moto|debugpy|fontTools|mypyc?|graphql|backrefs|pymdownx|jedi)/"
 )
 """Folders that aren't compiled in advance. They are over 40 % of all source; Python compiles them on import."""
+PLUGINS = ("gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx")
 AZURITE = "azurite@3.37.0"
 AZURITE_FOLDER = ENVIRONMENT / "azurite"
 
@@ -93,7 +94,7 @@ def install(requirements: Path) -> None:
     install_pins(requirements)
     pip("--no-deps", "--no-build-isolation", "--editable", ".")
     # Unlike pip, this uses all cores. It fails for files that packages have for other versions of Python.
-    run_module("compileall", "-qq", "-j0", "-x", RARELY_IMPORTED, str(ENVIRONMENT / "lib"))
+    run_module("compileall", "-qq", "-j0", "-x", RARELY_IMPORTED, str(ENVIRONMENT / "lib"), "core", *PLUGINS)
     INCOMPLETE.unlink()
 
 

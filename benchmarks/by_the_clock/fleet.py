@@ -39,6 +39,10 @@ class Start:
     timelines: Sequence[Sequence[float]]
     sent_bytes: int
 
+    @property
+    def seconds(self) -> float:
+        return self.ended_at - self.started_at
+
 
 class Fleet:
     """Machines with a home each, and a ``project`` with the training script on the first one."""
@@ -53,14 +57,17 @@ class Fleet:
         shutil.move(self.project / SENT_PACKAGES[0] / "train.py", self.project)
 
     def start(self, settings: Settings, log: Path, timeout: float) -> Start:
-        """Run a new job to its end, with the commands' output in ``log``.
+        """Run a new job of this benchmark to its end. See :meth:`run`."""
+        settings.write(self.project)
+        return self.run(self._list_commands(METHODS[settings.method]), log, timeout)
+
+    def run(self, commands: Sequence[Sequence[str]], log: Path, timeout: float) -> Start:
+        """Run a command on each of the first machines to its end, with their output in ``log``.
 
         Raises:
             TrialFailed: If a command fails, or takes over ``timeout`` seconds.
         """
         self._forget_last_job()
-        settings.write(self.project)
-        commands = self._list_commands(METHODS[settings.method])
         sent_before = self.network.count_sent_bytes()
         with contextlib.ExitStack() as stack:
             output = stack.enter_context(log.open("w"))

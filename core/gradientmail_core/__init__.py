@@ -13,43 +13,46 @@ The packages, from the bottom up:
 Read ``session/session.py`` first. ``docs/architecture.md`` follows one step and one update through all of them.
 """
 
+import os
 from typing import TYPE_CHECKING
 
-from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager, Overwrite
-from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Peers
-from gradientmail_core.algorithms.merge import Mean, Median, Rda, TrimmedMean, WeightedMean
-from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
-from gradientmail_core.algorithms.partition import ByBytes, Strided
-from gradientmail_core.engine.token_accounting import TokenAccounting
-from gradientmail_core.errors import (
-    ConfigurationError,
-    DiskFailed,
-    GradientMailError,
-    MailboxDenied,
-    MailboxError,
-    MailboxUnavailable,
-    RankLost,
-    RunFinished,
-    RunMismatch,
-    SchemaMismatch,
-    SessionClosed,
-    SessionFailed,
-    WaitTimeout,
-)
-from gradientmail_core.events import Event, log_event
-from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MemoryMailbox, MeteredMailbox, open_mailbox
-from gradientmail_core.patterns.shared_queue import SharedQueue
-from gradientmail_core.script_hosts.hosts import Hosts
-from gradientmail_core.session import Session, announce_preemption, load_latest
-from gradientmail_core.session.outputs.once import is_first
-from gradientmail_core.session.trainings.start import restore_script_seeds
+import gradientmail_core.script_hosts.script_start  # noqa: F401  # notes how the script was started
+from gradientmail_core.utils.launch_environment import CONTINUE_PREVIOUS, RESUME
+from gradientmail_core.utils.lazy_names import import_on_use
 from gradientmail_core.utils.loaded_files import LOADED_FILES
 from gradientmail_core.utils.process_start import find_process_start
 
 if TYPE_CHECKING:
+    from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager, Overwrite
+    from gradientmail_core.algorithms.diloco import DiLoCo
+    from gradientmail_core.algorithms.gossip import FactoredGossip
+    from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Peers
+    from gradientmail_core.algorithms.merge import Mean, Median, Rda, TrimmedMean, WeightedMean
+    from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
+    from gradientmail_core.algorithms.partition import ByBytes, Strided
+    from gradientmail_core.engine.token_accounting import TokenAccounting
+    from gradientmail_core.errors import (
+        ConfigurationError,
+        DiskFailed,
+        GradientMailError,
+        MailboxDenied,
+        MailboxError,
+        MailboxUnavailable,
+        RankLost,
+        RunFinished,
+        RunMismatch,
+        SchemaMismatch,
+        SessionClosed,
+        SessionFailed,
+        WaitTimeout,
+    )
+    from gradientmail_core.events import Event, log_event
+    from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MemoryMailbox, MeteredMailbox, open_mailbox
     from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
+    from gradientmail_core.patterns.shared_queue import SharedQueue
+    from gradientmail_core.script_hosts.hosts import Hosts
+    from gradientmail_core.session import Session, announce_preemption, load_latest
+    from gradientmail_core.session.outputs.once import is_first
 
 __all__ = [
     "SGD",
@@ -106,17 +109,32 @@ __all__ = [
     "open_mailbox",
 ]
 
-_OBJECT_STORES = frozenset({"Credentials", "S3Mailbox"})
+__getattr__ = import_on_use(
+    __name__,
+    {
+        "algorithms.alignment": "Adaptive Blend Carry Eager Overwrite",
+        "algorithms.diloco": "DiLoCo",
+        "algorithms.gossip": "FactoredGossip",
+        "algorithms.gossip_partners": "All Nothing Pair Peers",
+        "algorithms.merge": "Mean Median Rda TrimmedMean WeightedMean",
+        "algorithms.outer_optimizers": "SGD Adam HeavyBall Isotropic Nesterov",
+        "algorithms.partition": "ByBytes Strided",
+        "engine.token_accounting": "TokenAccounting",
+        "errors": "ConfigurationError DiskFailed GradientMailError MailboxDenied MailboxError "
+        "MailboxUnavailable RankLost RunFinished RunMismatch SchemaMismatch SessionClosed "
+        "SessionFailed WaitTimeout",
+        "events": "Event log_event",
+        "mailbox": "DirectoryMailbox Mailbox MemoryMailbox MeteredMailbox open_mailbox",
+        "mailbox.objectstore": "Credentials S3Mailbox",
+        "patterns.shared_queue": "SharedQueue",
+        "script_hosts.hosts": "Hosts",
+        "session": "Session announce_preemption load_latest",
+        "session.outputs.once": "is_first",
+    },
+)
 
+if RESUME in os.environ or CONTINUE_PREVIOUS in os.environ:
+    from gradientmail_core.session.trainings.start import restore_script_seeds
 
-def __getattr__(name: str) -> object:
-    """Import the classes for object stores when they are first used, because that takes time."""
-    if name not in _OBJECT_STORES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from gradientmail_core.mailbox import objectstore
-
-    return getattr(objectstore, name)
-
-
-restore_script_seeds()
+    restore_script_seeds()
 LOADED_FILES.start(find_process_start())

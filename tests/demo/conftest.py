@@ -16,7 +16,7 @@ def forked_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start the demo's nodes without the time that imports take."""
 
     def start(command: Sequence[str], *, text: bool, encoding: str, start_new_session: bool, **options: Any) -> Any:
-        if any(word.startswith("--on=") for word in command):  # it has to know how it was started
+        if "--on" in command:  # it has to know how it was started
             return subprocess.Popen(command, text=text, start_new_session=start_new_session, **options)
         return ForkedPython(command[1:], **options)
 

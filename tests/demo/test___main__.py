@@ -7,7 +7,7 @@ import pytest
 
 from demo.__main__ import main
 
-SMALL = ["--width=32", "--layers=1", "--batch=2", "--context=16", "--evaluate-every=100", "--evaluation-windows=32"]
+SMALL = ["--width=32", "--layers=1", "--batch=2", "--context=16", "--evaluation-windows=32"]
 
 
 @pytest.mark.slow
@@ -33,7 +33,7 @@ def test_falls_back_and_writes_table_plot_and_json(steps, churn, tmp_path, capsy
 
 
 @pytest.mark.parametrize(
-    ("flag", "message"), [("--seeds=one", "whole numbers"), ("--nodes=1", "from 2 to"), ("--steps=0", "above 0")]
+    ("flag", "message"), [("--seeds=one", "whole numbers"), ("--nodes=1", "from 2 to"), ("--steps=-1", "above 0")]
 )
 def test_invalid_options_are_explained(
     flag: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

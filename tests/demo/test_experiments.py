@@ -5,17 +5,15 @@ from pathlib import Path
 import pytest
 
 from demo.experiments import NodeReports, add_message, check_unused, join_url, node_names
-from demo.messages import Ended, Evaluated, Notice, Started, Stepped
-from demo.results import Point
+from demo.messages import Ended, Notice, Started, Stepped
 from gradientmail_core.errors import RunMismatch
 
 
 def test_reports_collect_messages() -> None:
     reports = NodeReports()
-    for message in (Started(4), Stepped(5, 1.0, 2.0), Evaluated(6, 1.5, 1.9), Notice("x"), Ended(8, 2.0)):
+    for message in (Started(4), Stepped(5, 2.0), Notice("x"), Ended(8)):
         reports = add_message(reports, "a", message)
     assert reports.step("a") == 5 and reports.step("b") == 0
-    assert reports.curves["a"] == (Point(6, 1.5, 1.9),)
     assert reports.first_steps["a"] == 4 and reports.ended["a"].steps == 8
 
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from demo.messages import Ended, Evaluated, Message, Notice, Started, Stepped, from_line, to_line
+from demo.messages import Ended, Message, Notice, Started, Stepped, from_line, to_line
 
 
 @pytest.mark.parametrize(
     "message",
-    [Started(3), Stepped(5, 1.5, 2.25, 2, 10, 99), Evaluated(5, 1.5, 2.5), Notice("b is gone"), Ended(9, 4.0)],
+    [Started(3), Stepped(5, 2.25, 2, 10, 99), Notice("b is gone"), Ended(9)],
 )
 def test_messages_round_trip(message: Message) -> None:
     assert from_line(to_line(message) + "\n") == message

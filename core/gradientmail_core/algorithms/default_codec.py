@@ -25,6 +25,8 @@ NEGLIGIBLE_SECONDS: Final = 0.05
 """A transfer as short as a request's round trip delays nothing."""
 MAX_EXACT_PARAMETERS: Final = 4 * 10**6
 """Beyond 16 MB, storing all parameters takes more processor time than encoding their change, on any connection."""
+MAX_EXACT_JOB_PARAMETERS: Final = 2**17
+"""The same for a job, which merges every few steps. Up to half a MB, the requests take longer than the bytes."""
 
 
 @lru_cache

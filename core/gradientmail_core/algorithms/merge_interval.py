@@ -22,6 +22,12 @@ LONGEST_JOINING_INTERVAL = 20.0
 """The limit of that time in seconds, because a crash loses the steps since the last commit."""
 LONGEST_RESTING_INTERVAL = 120.0
 """In seconds. A resting node may have timed an outage, and a crash loses the steps since the last commit."""
+BACKUP_SECONDS_PER_PARAMETER = 1e-6
+"""A lone node's commit takes about 20 ns for each parameter. At this distance, that is 2 % of one core."""
+LONGEST_BACKUP_INTERVAL = 120.0
+"""In seconds. A crash loses the steps since the last commit."""
+FRESH_STEPS = 3
+"""A new node may begin without this many steps of the others, as it would lack them after a merge too."""
 END_STRETCH = 0.25
 """The last interval may be longer by this part, which saves a round. The end is estimated, so it can be longer yet."""
 
@@ -84,6 +90,12 @@ def choose_lone_interval(seconds_since_join: float) -> float:
     Only joining nodes need these commits, and they most likely come soon after this node has joined. So the time grows.
     """
     return min(max(seconds_since_join / 10, 1.0), 10.0)
+
+
+def choose_backup_interval(parameters: float) -> float:
+    """Return the seconds between commits that only a restart would need; 0 if they cost next to nothing."""
+    seconds = min(BACKUP_SECONDS_PER_PARAMETER * parameters, LONGEST_BACKUP_INTERVAL)
+    return seconds if seconds > choose_lone_interval(0.0) else 0.0
 
 
 def choose_resting_interval(transfer_seconds: float) -> float:

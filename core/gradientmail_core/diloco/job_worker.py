@@ -34,6 +34,7 @@ class JobWorker:
         self._call_soon = call_soon
         self.pace = node.open_job()
         self.evaluations = node.open_evaluations(self.pace.claims)
+        self.postpones_merges = node.lone.interval > 0
         self._is_resting = False
         self._undo_by_fragment: dict[int, Callable[[], bool]] = {}
         """For each fragment that already has the prepared step, a function that restores the values from before it."""

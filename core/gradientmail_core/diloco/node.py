@@ -21,6 +21,8 @@ from gradientmail_core.diloco.learner.counters import count_merged_tokens
 from gradientmail_core.diloco.learner.learner import Learner
 from gradientmail_core.diloco.learner.messages import LearnerLink, LoadedCommit, Message, Snapshot
 from gradientmail_core.diloco.ledger.job_ledger import CommittedSteps, read_merged_steps
+from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
+from gradientmail_core.diloco.rounds.lone_training import LoneTraining
 from gradientmail_core.diloco.rounds.merge_cost import Pace
 from gradientmail_core.diloco.rounds.merge_queue import MergeQueue
 from gradientmail_core.diloco.saved_counters import (
@@ -293,6 +295,7 @@ class Node(NodeBase[Learner]):
             on_tokens_accounted=self._host.emit,
             count_live_learners=lambda: self.live_learners,
             request_restore=lambda fragment: loop.call_soon(lambda: self.request_restore(fragment)),
+            can_postpone=self.can_postpone,
             resumed_state=resumed.state,
             kept_fragments=resumed.kept_fragments,
             alignment_states=resumed.alignment_states,
@@ -356,11 +359,13 @@ class Node(NodeBase[Learner]):
             for commit in commits
         ]
         self.kept = KeptModels(run, self.run_view, self.fragments)
+        self.lone = LoneTraining(run, self.run_view, self._list_commits)
 
         # Start the tasks.
         if run.splits_work:
             self._start_task(self.kept.keep_saving())
             self._start_task(self.kept.keep_sweeping())
+            self._start_task(self.lone.watch_for_newcomers(self._heartbeats))
         for fragment in self.fragments:
             self._start_task(fragment.run())
             self._start_task(fragment.copies.keep_uploading())
@@ -418,6 +423,10 @@ class Node(NodeBase[Learner]):
             self._publications_running -= 1
 
         self._start_task(fragment.publish(snapshot)).add_done_callback(count_end)
+
+    def can_postpone(self, fragment: int, steps: int) -> bool:
+        """On the training thread, return whether a due fragment with this many unpublished ``steps`` may wait."""
+        return self.lone.can_postpone(fragment, steps)
 
     def request_restore(self, fragment: int) -> None:
         """Start a task that gives the learner a fragment's committed parameters again, after a disk has failed."""
@@ -513,14 +522,20 @@ class Node(NodeBase[Learner]):
         merges = CommittedSteps(
             self._run,
             self.run_view,
-            lambda: [fragment.state.latest for fragment in self.fragments],
+            self._list_commits,
             lambda: pair.estimate_merge_seconds(will_measure=bool(self._base and self._base.parts_left)),
         )
         self.run_view.find_transfer_seconds = lambda: max(
             fragment.state.find_transfer_seconds() for fragment in self.fragments
         )
         self._claims = JobClaims(self._run, self.run_view, merges, self._heartbeats.list_nodes, self._start_task)
-        return JobPace(self._run, self._host, self._claims, merges, self.run_view.nodes)
+        self._claims.is_patient = self._min_nodes > 1
+        return JobPace(
+            self._run, self._host, self._claims, self.lone.lacks_postponed_steps, merges, self.run_view.nodes
+        )
+
+    def _list_commits(self) -> list[LatestCommit]:
+        return [fragment.state.latest for fragment in self.fragments]
 
     def open_evaluations(self, claims: JobClaims) -> JobEvaluations:
         """Create the object through which this node takes part in the shared job's evaluations."""

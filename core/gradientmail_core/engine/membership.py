@@ -125,9 +125,10 @@ class Membership:
         These nodes are up, train or wait, and are neither stuck, silent nor late.
         """
         now = self._host.clock.now()
-        if self._live_learners is None or not self._live_learners.is_current(self.known, now):
-            self._live_learners = collect_live_learners(self.known, now, self._host.timeouts)
-        return _without(self._live_learners.learners, self.silent | self.late)
+        live = self._live_learners  # the training thread asks too
+        if live is None or not live.is_current(self.known, now):
+            live = self._live_learners = collect_live_learners(self.known, now, self._host.timeouts)
+        return _without(live.learners, self.silent | self.late)
 
     def makes_progress(self, node: str) -> bool:
         """Return whether ``node`` trains or waits, and neither its lease nor its progress timeout has run out.
@@ -140,6 +141,11 @@ class Membership:
     def is_alone(self) -> bool:
         """Whether merge rounds wait for no other node than this one."""
         return self.live_learners() in ((), (self._host.node,))
+
+    @property
+    def has_met_others(self) -> bool:
+        """Whether this node knows of a heartbeat of any other node, however old."""
+        return not self.known.heartbeats.keys() <= {self._host.node}
 
     def active_nodes(self) -> list[str]:
         """Return the nodes that train or wait, in name order, even if their training makes no progress."""

@@ -65,6 +65,8 @@ class RunView:
         """The steps of a shared job that the run has to merge."""
         self.resting_nodes: dict[str, StepSet] = {}
         """The nodes that a shared job doesn't need now, with their steps. All but one of these are trained."""
+        self.unused_nodes = frozenset[str]()
+        """Those of them that have rested from their start."""
         self.slowest_speed = math.inf
         """The bytes per second of the slowest connection of a job's other training nodes, if one has proved slow."""
         self.others_transfer_seconds = 0.0

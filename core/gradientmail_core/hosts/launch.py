@@ -8,7 +8,8 @@ Special cases (Hosts):
 * A Mac stays awake during the job unless you close its lid, and connects again when it wakes.
 * ``--when-done`` doesn't run on a host that has lost the computer with the mailbox. On the host of an ``ssh://``
   mailbox, it runs only after the script has finished on your computer. Without ``--on``, it runs on the machine itself.
-* Once your computer has the model, a spare host that still downloads merges is stopped, so its script saves nothing.
+* Once your script has ended with the model, a host that is still in the job is stopped, so its script saves nothing.
+  With ``min_nodes``, that only happens to spare hosts.
 * With ``--leave-if-spare``, a machine leaves for good once it has been unneeded for two minutes. Before that, it tries
   three steps, unless the job is too short for any second machine.
 """
@@ -60,6 +61,8 @@ from gradientmail_core.utils.polling import LISTING
 
 POLL_SECONDS: Final = 0.04
 """A pass of the main loop only reads attributes, and the start and the end each wait for several."""
+CATCH_UP_SECONDS: Final = 1.0
+"""A host that has kept pace with this computer leaves the job within this time after it."""
 REBOOT_SECONDS: Final = 900.0
 """The time that a host gets to come back if the job depends on it. A server with GPUs can take ten minutes to boot."""
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -455,18 +458,16 @@ class Launch:
         for host in self._hosts.values():
             if host.may_train and not host.states:
                 host.lines.say("wasn't ready before the end." if host.was_reached else "wasn't reached before the end.")
-            running = [state for state in host.states if state.is_running]
-            if is_saved_here and running and all(state.only_catches_up for state in running):
-                host.lines.say("needn't load the last merges, because the model is here.")
-                host.stop(signal.SIGKILL)  # after SIGTERM, it would load them for as long as its grace lasts
-            else:
-                host.stop(spares_joined=True)
+            host.stop(spares_joined=True)
 
         while running_hosts := self._list_running_hosts():
             waited = time.monotonic() - ended_at
             for host in running_hosts:
                 is_in_job = any(state.is_job_open and state.is_running for state in host.states)
-                if waited > self._settings.lease_timeout and is_in_job:
+                if is_saved_here and self._is_left_behind(host, waited):
+                    host.lines.say("needn't load the last merges, because the model is here.")
+                    host.stop(signal.SIGKILL)  # after SIGTERM, it would load them for as long as its grace lasts
+                elif waited > self._settings.lease_timeout and is_in_job:
                     host.stop()  # it hangs
                 elif waited > RETURN_SECONDS:
                     host.lines.say("its script still runs. Ctrl-C stops it.")
@@ -478,6 +479,14 @@ class Launch:
                 host.lines.say(f"was lost after at least {steps}, and hasn't come back.")
             elif host.has_failed:  # a progress bar or a log has long since pushed the reason out of sight
                 host.lines.say(f"was left out. For the reason, look above for `{host.name}: left out`.")
+
+    def _is_left_behind(self, host: Host, waited: float) -> bool:
+        """Return whether a host isn't worth waiting for any longer, ``waited`` seconds after this computer's end."""
+        running = [state for state in host.states if state.is_running]
+        if not all(state.only_catches_up for state in running):
+            return False
+        is_late = waited > CATCH_UP_SECONDS or not any(state.steps for state in running)
+        return all(state.is_spare for state in running) or (is_late and self._settings.min_nodes == 1)
 
     def _list_running_hosts(self) -> list[Host]:
         """Return the hosts with running nodes, except those that have been unreachable for a while."""
@@ -541,7 +550,9 @@ class Launch:
             if host.is_running:
                 host.lines.say(f"can't be reached, and {'trains on' if host.access.url else 'will stop by itself'}.")
         self._collect_files()
-        if self._settings.script is None or number != signal.SIGINT:  # after Ctrl-C, a script has the last word
+        has_trained = any(state.has_run for state in self._local.states)
+        # After Ctrl-C, a script has the last word.
+        if self._settings.script is None or (has_trained and number != signal.SIGINT):
             tell(f"Stopped. To continue the training, {self._advise_resuming()}.")
         return 128 + number
 

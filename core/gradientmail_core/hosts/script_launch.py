@@ -1,6 +1,6 @@
 """The process that a script with ``on=`` starts. It does what ``gradientmail run --on`` does, except start the script.
 
-It reads the request of ``script_hosts/host_starter.py`` from its input, and replies with one line on its output.
+It reads the request of ``script_hosts/host_starter.py`` from a folder that both share, and replies there.
 """
 
 import json
@@ -8,7 +8,7 @@ import os
 import shlex
 import signal
 import sys
-from contextlib import suppress
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +31,7 @@ from gradientmail_core.utils.launch_environment import DEFAULT_MAILBOX
 
 
 def main() -> None:
-    """Run the launcher for a script with ``on=``: read its request from stdin, and supervise its hosts to the end.
+    """Run the launcher for a script with ``on=``: read its request, and supervise its hosts to the end.
 
     The only command-line argument is the temporary folder that the script and the launcher share.
     """
@@ -39,17 +39,18 @@ def main() -> None:
     try:
         folder.hold("launcher")
         script = ScriptMachine(folder)
+        request = json.loads(folder.request.read_text())
     except FileNotFoundError:  # the script has ended while Python started this process
         return
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the launcher needs it, even if the script ignores it
     try:
-        _launch(json.loads(sys.stdin.readline()), script)
+        _launch(request, script, folder.reply)
     finally:
         if not folder.is_alive("script"):
             folder.remove()
 
 
-def _launch(request: dict[str, Any], script: ScriptMachine) -> None:
+def _launch(request: dict[str, Any], script: ScriptMachine, reply: Callable[[object], None]) -> None:
     """Prepare the launch that the script has requested, send the script the outcome, and run the launch.
 
     The script's random states are kept in a file, so that a start that continues its training gets the same data.
@@ -61,13 +62,13 @@ def _launch(request: dict[str, Any], script: ScriptMachine) -> None:
         lines.reword_with(lambda text: add_script_hints(text, command))
         launch = prepare_launch(settings, lambda _: script)
     except GradientMailError as error:
-        _reply([error.cause, add_script_hints(error.remedy, "", about=error.cause)])
+        reply([error.cause, add_script_hints(error.remedy, "", about=error.cause)])
         return
     assert launch is not None, "a script hands no hosts over"
 
     seeds = read_start().seeds or Path(start.random_file).stem
     (make_own_folder("random") / f"{seeds}.json").write_text(start.random_states)
-    _reply(STARTED)
+    reply(STARTED)
     launch.run()
 
 
@@ -103,13 +104,6 @@ def _format_add_host_command(settings: Settings) -> str:
     mailbox_words = [] if is_default else [url]
     words = ["gradientmail", "run", *mailbox_words, "--on", "HOST", "--", program, *settings.words[1:]]
     return shlex.join(hide_secrets(words, settings.variables))
-
-
-def _reply(value: object) -> None:
-    """Send the waiting script its only reply, as a line of JSON on stdout. Then redirect stdout to stderr."""
-    with suppress(OSError):  # the script may have been killed meanwhile
-        os.write(sys.stdout.fileno(), json.dumps(value).encode() + b"\n")
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # the script closes its end of the pipe
 
 
 if __name__ == "__main__":

@@ -108,6 +108,7 @@ class Capacity:
         own: This node's steps, speed and state.
         others: The same for the other working nodes, including resting ones.
         merge_seconds: The least time between two merges that this node's connection and processor allow.
+        least_step_seconds: Before any node has timed a step, the time that one is known to exceed.
     """
 
     steps: int
@@ -117,6 +118,7 @@ class Capacity:
     others: Sequence[Holder]
     rules: JobRules = RULES
     merge_seconds: float = 0.0
+    least_step_seconds: float = 0.0
 
     @property
     def progress(self) -> float:
@@ -160,7 +162,7 @@ class Capacity:
 
         The harm is done before any merge has measured the delay, so this goes by an estimate.
         """
-        seconds_alone = self.steps * (self.step_seconds or ASSUMED_STEP_SECONDS)
+        seconds_alone = self.steps * (self.step_seconds or max(self.least_step_seconds, ASSUMED_STEP_SECONDS))
         tolerance = 1.0 if self.own.is_resting else self.rules.tolerance
         return has_too_few_merges(tolerance * seconds_alone, self.merge_seconds, self.rules)
 

@@ -50,7 +50,8 @@ class JobClaims:
     node holds each other one. A claimed step waits in the *reserve* until :meth:`take` hands it out, and
     :meth:`finish_step` counts it as trained. Further steps are claimed in the background before the reserve runs out.
 
-    The node creates one for each job, and ``JobShare`` calls it. All methods run on the engine thread.
+    The node creates one for each job, and ``JobShare`` calls it. All methods run on the engine thread,
+    except for :meth:`finish_step`, which only counts.
 
     Args:
         list_nodes: Lists the nodes' heartbeats, which updates ``run_view``.
@@ -80,6 +81,8 @@ class JobClaims:
         """Whether nodes rest if too many of them would harm the model. If so, each node starts as a resting one."""
         self._training_since: int | None = None if self.may_rest else 0
         """The number of the assignment since which this node trains; None while it rests."""
+        self.is_patient = False
+        """Whether the node waits for the last steps of slower ones, because the user wants these to take part."""
         self.depth = 0
         """How many steps the node's loader draws in advance."""
         self.blocks = Blocks()
@@ -183,7 +186,7 @@ class JobClaims:
             upcoming = await self._give_back_surplus(upcoming, surplus)
 
         handed_out = StepSet.of(upcoming)
-        still_held = self.describe_own(self.assignment).steps - self._merges.find_merged()
+        still_held = self._find_held(self.assignment) - self._merges.find_merged()
         dropped = set(handed_out - still_held)
         upcoming = tuple(step for step in upcoming if step not in dropped)
         self._reserve -= handed_out
@@ -223,6 +226,11 @@ class JobClaims:
         return self._log.newest
 
     @property
+    def is_alone(self) -> bool:
+        """Whether this node trains, and no other one holds steps in the newest known assignment."""
+        return not self.is_resting and all(holder.process == self._process for holder in self.assignment.holders)
+
+    @property
     def reserve(self) -> StepSet:
         """The steps that this node has claimed, and that :meth:`take` hasn't handed out yet."""
         return self._prune_reserve()
@@ -237,6 +245,9 @@ class JobClaims:
 
         It makes no request, but extrapolates from the newest known assignment with the nodes' speeds.
         """
+        if self.is_alone:
+            free = self.assignment.free - self._merges.find_merged()
+            return Remaining(len(free) + len(self._reserve) + self.taken - self.trained, 1.0)
         assignment = self._find_unmerged_assignment()
         own = self.describe_own(assignment)
         active, gone = self.others.split(assignment)
@@ -283,12 +294,15 @@ class JobClaims:
 
     def _prune_reserve(self) -> StepSet:
         """Drop the steps that were merged or given to another node from the reserve, and return the reserve."""
-        self._reserve = (self._reserve & self.describe_own(self.assignment).steps) - self._merges.find_merged()
+        self._reserve = (self._reserve & self._find_held(self.assignment)) - self._merges.find_merged()
         return self._reserve
+
+    def _find_held(self, assignment: Assignment) -> StepSet:
+        return next((holder.steps for holder in assignment.holders if holder.process == self._process), NO_STEPS)
 
     def describe_own(self, assignment: Assignment) -> Holder:
         """Return an up-to-date entry for this node: its steps in ``assignment``, with its current speed and state."""
-        steps = next((holder.steps for holder in assignment.holders if holder.process == self._process), NO_STEPS)
+        steps = self._find_held(assignment)
         slow_speed = self._host.uploader.slow_speed
         return Holder(
             *self._process,
@@ -317,6 +331,8 @@ class JobClaims:
 
         That is all but one if its loader prefetches and it has to rest, or else the excess over its fair share.
         """
+        if self.is_alone and self.assignment.free:  # a node that comes has steps to claim
+            return 0
         untrained = len(self._prune_reserve()) + self.taken - self.trained
         if untrained <= claim_sizes.SURPLUS_STEPS:
             return 0
@@ -348,10 +364,12 @@ class JobClaims:
         """Build the :class:`Capacity` for ``assignment``. The overdue steps of stalled nodes count as free."""
         own = self.describe_own(assignment)
         others = self.others.find_working(assignment)
-        free = len(assignment.free) + len(self.others.find_overdue(assignment))
+        free = len(assignment.free) + len(self._find_overdue(assignment))
         measures = self._merges.find_measures()
         merge_seconds = self._merges.estimate_merge_seconds()
-        return Capacity(assignment.job.steps, free, measures, own, others, self._host.rules, merge_seconds)
+        least_seconds = self.others.bound_step_seconds(others)
+        rules = self._host.rules
+        return Capacity(assignment.job.steps, free, measures, own, others, rules, merge_seconds, least_seconds)
 
     async def refresh(self, seconds: float) -> None:
         """Wait for any running claim, and read the newest assignment unless the last read is under ``seconds`` old."""
@@ -451,7 +469,7 @@ class JobClaims:
         if not await self._log.write(planned):
             return False
         own = next(holder for holder in planned.holders if holder.process == self._process)
-        newly_claimed = own.steps - self.describe_own(before).steps
+        newly_claimed = own.steps - self._find_held(before)
         self._reserve = (self._reserve & own.steps) | newly_claimed
         self._training_since = own.since
         self.others.report_freed(before, planned)
@@ -462,7 +480,7 @@ class JobClaims:
 
         The plan also frees the steps of nodes that are gone, and ends this node's rest if it may train.
         """
-        freed = self.others.find_freed(self.describe_own(self.assignment).steps)
+        freed = self.others.find_freed(self._find_held(self.assignment))
         assignment = claim_sizes.release(self.assignment, self._merges.find_merged(), freed)
         capacity = self._describe_capacity(assignment)
         if self.is_resting and capacity.has_place:
@@ -482,10 +500,19 @@ class JobClaims:
         if self._refused and ((is_idle and self._has_run_out) or not self.others.find_working_nodes()):
             self._refused = NO_STEPS
         free = assignment.free - self._refused
-        overdue = self.others.find_overdue(assignment) - self._refused
-        if overdue and self.others.have_crashed_before():  # such steps are trained in order, like free ones
+        overdue = self._find_overdue(assignment) - self._refused
+        if overdue and free and self.others.have_crashed_before():  # such steps are trained in order, like free ones
             return OfferedSteps(preferred=free | overdue, fallback=NO_STEPS)
         return OfferedSteps(preferred=free, fallback=overdue)
+
+    def _find_overdue(self, assignment: Assignment) -> StepSet:
+        """Return the steps that this node may take from others: stalled nodes', and at the job's end, lagging ones'."""
+        overdue = self.others.find_overdue(assignment)
+        if assignment.free or self.is_resting:
+            return overdue
+        is_idle = 0 < self.taken == self.trained and not (self._reserve or self.is_patient)
+        idle_since = self.times.stepped_at if is_idle else math.inf
+        return overdue | self.others.find_lagging(assignment, self.step_seconds, idle_since)
 
     def _choose_claim_size(self, capacity: Capacity) -> int:
         """Return how many steps this node claims now, including any for its loader to prefetch; it may be 0.

@@ -227,7 +227,9 @@ class JobEvaluations:
     @property
     def is_alone(self) -> bool:
         """Whether this node has never met another one that trains. Its trainer then evaluates as without a run."""
-        self.has_company = self.has_company or bool({*self._run_view.nodes.live_trainers()} - {self._host.node})
+        nodes = self._run_view.nodes
+        if not self.has_company and nodes.has_met_others and {*nodes.live_trainers()} - {self._host.node}:
+            self.has_company = True
         return not self.has_company
 
     @property

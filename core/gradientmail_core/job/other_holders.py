@@ -8,12 +8,14 @@ Special cases (Failures):
 
 * A step that is trained again counts once in the model, but appears in the closing lines of both machines. At the very
   end of a job, it gets the schedule's last learning rate.
+* At a job's end, a machine that has run out of steps takes over those of a much slower one, unless you set
+  ``min_nodes``.
 * A machine that hangs doesn't exit by itself, and one that only uploads slowly is waited for. If your connections often
   drop, ``lease_timeout=600`` makes the others wait five times as long.
 """
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, Protocol
 
@@ -21,7 +23,7 @@ from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.pulse import SILENT_PULSES
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import JobStepsFreed, join_names
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES, TRAINING_STATES
 from gradientmail_core.protocol.job_records import Assignment, Holder
 from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.protocol.records import JobMeasures
@@ -29,6 +31,9 @@ from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 LATE_COMMIT_SECONDS = 15.0
 """A commit that was on its way when its process died arrives within this time, if at all."""
+
+LAG_MARGIN_SECONDS = 1.0
+"""A healthy node ends its last step within this time more than it needs, and the others hear of that."""
 
 Process = tuple[str, str]
 """A node's name, and the incarnation (random id) of its process."""
@@ -87,6 +92,11 @@ def _is_copied(holder: Holder, before: Holder | None) -> bool:
     return before is not None and not holder.steps - before.steps and replace(holder, steps=before.steps) == before
 
 
+def _is_unused(holder: Holder) -> bool:
+    """Return whether a node has rested from its start. It leaves its one step to the others."""
+    return holder.is_resting and not holder.step_seconds
+
+
 class OtherHolders:
     """Tells from heartbeats which other nodes of a job are working, stalled or gone, and which steps may be taken.
 
@@ -143,6 +153,7 @@ class OtherHolders:
         run_view.resting_nodes = {
             holder.node: holder.steps for holder in holders if holder.is_resting and assignment.free
         }
+        run_view.unused_nodes = frozenset(holder.node for holder in holders if _is_unused(holder))
         training = [holder for holder in holders if not holder.is_resting and holder.process != self._process]
         run_view.slowest_speed = min((holder.slow_speed or math.inf for holder in training), default=math.inf)
         run_view.others_transfer_seconds = max((holder.transfer_seconds for holder in training), default=0.0)
@@ -209,7 +220,7 @@ class OtherHolders:
         return join_names([node + note for node, note in sorted(notes.items())]) if notes else ""
 
     def report_freed(self, before: Assignment, after: Assignment) -> None:
-        """Emit ``JobStepsFreed`` for each other node that has lost unmerged steps between two assignments.
+        """Emit ``JobStepsFreed`` for each stalled or gone node that has lost unmerged steps between two assignments.
 
         A stalled node loses a few steps at a time, and is reported only once.
         """
@@ -218,7 +229,10 @@ class OtherHolders:
         self._reported &= {holder.process for holder in before.holders if self.is_stalled(holder)}
         for holder in before.holders:
             steps = holder.steps - merged
-            if holder.process not in (self._process, *self._reported) and steps - kept.get(holder.process, NO_STEPS):
+            has_lost = holder.process not in (self._process, *self._reported) and steps - kept.get(
+                holder.process, NO_STEPS
+            )
+            if has_lost and holder not in self.find_working(before):
                 self._reported.add(holder.process)
                 self._host.emit(JobStepsFreed(holder.node, len(steps)))
 
@@ -263,6 +277,42 @@ class OtherHolders:
             elif not self._merges.is_merging(holder.node):
                 overdue |= holder.steps
         return overdue
+
+    def find_lagging(self, assignment: Assignment, step_seconds: float, idle_since: float) -> StepSet:
+        """Return the steps of working nodes that this one should train itself, once no other step is left.
+
+        These are the steps of unused nodes, and those for which it has waited as long as it would need for them. So the
+        end takes at most twice as long as it has to. Steps that are trained and only travel stay with their node.
+
+        Args:
+            step_seconds: The time of a step on this node.
+            idle_since: Since when it has had no step; infinity if it has one, or wants to wait.
+        """
+        now = self._host.clock.now()
+        heartbeats = self._run_view.nodes.known.heartbeats
+        lagging = NO_STEPS
+        for holder in self.find_working(assignment):
+            waited = now - max(idle_since, self._written_at.get(holder.process, now))
+            is_training = holder.node in heartbeats and heartbeats[holder.node].state in TRAINING_STATES
+            is_slow = (is_training or holder.is_resting) and waited > len(
+                holder.steps
+            ) * step_seconds + LAG_MARGIN_SECONDS
+            if is_slow or _is_unused(holder):
+                lagging |= holder.steps
+        return lagging
+
+    def bound_step_seconds(self, holders: Sequence[Holder]) -> float:
+        """Return the least time that a step takes on these nodes, which train and haven't reported one; 0 if unknown.
+
+        A node reports its time with its next claim, which it makes when two of its steps are left.
+        """
+        now = self._host.clock.now()
+        bounds = (
+            (now - self._written_at.get(holder.process, now)) / max(holder.untrained - 2, 1)
+            for holder in holders
+            if not (holder.is_resting or holder.step_seconds or holder.prefetched)
+        )
+        return min(bounds, default=0.0)
 
     # -- nodes that are gone ---------------------------------------------------------------------------------
 

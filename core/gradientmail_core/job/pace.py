@@ -1,7 +1,7 @@
 """Sets the pace of one node in a job: whether it trains now, and how its steps are scaled."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from gradientmail_core.algorithms.job_rate import Scaling
@@ -26,9 +26,21 @@ class JobPace:
 
     It applies the rules of :class:`Capacity`, and tells the user about nodes that the job doesn't need. The node
     creates it with its ``claims``, and ``JobShare`` asks it before each step, on the engine thread.
+
+    Args:
+        is_outdated: Before the node's first step, returns whether it should wait for a commit that is about to come.
     """
 
-    def __init__(self, run: Run, host: Host, claims: JobClaims, merges: Merges, nodes: Membership) -> None:
+    def __init__(
+        self,
+        run: Run,
+        host: Host,
+        claims: JobClaims,
+        is_outdated: Callable[[], bool],
+        merges: Merges,
+        nodes: Membership,
+    ) -> None:
+        self._is_outdated = is_outdated
         self._run = run
         self._host = host
         self.claims = claims
@@ -51,8 +63,8 @@ class JobPace:
     async def may_train(self, upcoming: int, epoch_end: float = math.inf) -> bool:
         """Return whether the node may train its next step now. This also begins or ends its rest if that is due.
 
-        A resting node still trains at the job's end, to measure its speed, and once in each epoch, because scripts
-        expect that. A node with too many unmerged steps has to wait.
+        A resting node still trains to measure its speed. Once it has trained, it also does at the job's end and once in
+        each epoch, because scripts expect that. A node with too many unmerged steps has to wait.
 
         Args:
             upcoming: How many steps were handed out to the node and aren't trained. It only begins or ends a rest with
@@ -60,6 +72,8 @@ class JobPace:
             epoch_end: The job's step at which the trainer's current epoch ends.
         """
         claims = self.claims
+        if claims.is_alone:
+            return True
         if claims.is_resting:
             await claims.refresh(self._choose_read_interval(claims.find_capacity()))
         capacity = claims.find_capacity()
@@ -75,6 +89,8 @@ class JobPace:
                 await self._host.clock.sleep(self._merges.count_seconds_until_step())
             capacity = claims.find_capacity()
 
+        if not claims.trained and capacity.training and (claims.is_resting or self._is_outdated()):
+            return claims.is_resting and not capacity.is_ending and capacity.needs_trial(0)
         if capacity.is_ending:
             return True
         is_needed = not claims.is_resting or upcoming > 1 or capacity.needs_trial(claims.trained)
@@ -88,7 +104,7 @@ class JobPace:
         Args:
             stride: How many steps all nodes together train during that step.
         """
-        if not self._run.scales_steps:
+        if not self._run.scales_steps or self.claims.is_alone:
             return Scaling(min(stride, MAX_UNSCALED_STRIDE))
         capacity = self.claims.find_capacity()
         measures = capacity.measures

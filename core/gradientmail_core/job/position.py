@@ -60,8 +60,10 @@ def choose_position(previous: int, estimate: int, steps: int, intervals: Sequenc
         steps: The length of the job.
         intervals: When the script logs, evaluates or saves.
     """
-    intervals = [interval for interval in intervals if interval.every > 1]
     position = min(estimate, steps - 1)
+    if position == previous + 1:
+        return position
+    intervals = [interval for interval in intervals if interval.every > 1]
     if position <= previous:
         # Standing still at the end of an interval would repeat what the script does there.
         must_move = previous == 0 or any(interval.last_until(previous) == previous for interval in intervals)

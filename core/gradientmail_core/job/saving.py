@@ -28,16 +28,16 @@ class Saving:
     intervals: tuple[Interval, ...] = ()
     limit: int | None = None
 
+    def list_intervals(self, steps: int) -> list[Interval]:
+        """Return the intervals at which the script saves before the end of a job of ``steps`` steps."""
+        return [interval for interval in self.intervals if interval.every > 0 and interval.last_until(steps - 1) > 0]
+
     def find_last_step(self, done: int, steps: int) -> int:
         """Return the latest step, at most ``done``, at which the job keeps a model; 0 if there is none.
 
         If the script doesn't save before the end, a job of ``steps`` steps keeps a model after each fifth of them.
         """
-        intervals = [
-            interval for interval in self.intervals if interval.every > 0 and interval.last_until(steps - 1) > 0
-        ]
-        if not intervals:
-            intervals = [Interval(math.ceil(steps / (DEFAULT_LIMIT + 1)))]
+        intervals = self.list_intervals(steps) or [Interval(math.ceil(steps / (DEFAULT_LIMIT + 1)))]
         return max(interval.last_until(done) for interval in intervals)
 
 

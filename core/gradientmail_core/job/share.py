@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Final, NamedTuple, Protocol
 
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.evaluation_plan import BEFORE_START, MAX_BACKLOG, EvaluationPlan
 from gradientmail_core.job.evaluations import JobEvaluations
@@ -72,6 +72,10 @@ class Worker(Protocol):
     def awaits_merge(self) -> bool:
         """Whether the node has published an update whose merge hasn't arrived yet."""
 
+    @property
+    def postpones_merges(self) -> bool:
+        """Whether merges cost so much that a lone node makes only those that a restart needs."""
+
     def find_skipped(self) -> StepSet:
         """Return the steps that count as merged, but were left out because they give NaN."""
 
@@ -113,12 +117,12 @@ class JobShare:
         await share.open(job)
         while (work := await share.next_work()) is not Work.FINISH:
             if work is Work.TRAIN:
-                step = await share.begin_step()
+                step = share.begin_step()
                 share.prepare_step()
                 ...  # train the batches of step.number
                 share.mark_begun_as_trained()  # unless the optimizer has skipped the step
                 ...  # the learner's step
-                await share.finish_step(seconds)
+                share.finish_step(seconds)
                 ...  # publish, if share.should_publish
             elif work is Work.REST:
                 if share.rest():
@@ -184,6 +188,10 @@ class JobShare:
         """Whether the owner has to publish after :meth:`finish_step`, although no regular merge is due."""
         self._owes_merge = False
         """Whether such an extra merge became due within a block, and is postponed to the block's end."""
+        self._has_just_stepped = False
+        """Whether a step has ended since ``_estimate`` was made."""
+        self._scaling = UNSCALED
+        """How the next step is scaled."""
         self._has_final_model = False
         """Whether a rest has found the whole job merged into the model. From then on, the work is ``FINISH``."""
 
@@ -246,6 +254,10 @@ class JobShare:
         if self._has_final_model:
             self.position = self.job.steps
             return Work.FINISH
+        if self._has_just_stepped:
+            self._has_just_stepped = False
+            await self._claims.check_progress()
+            self._estimate = self._estimate_position()
 
         # Evaluations, their results and an early stop come before training, but they don't interrupt a block.
         if not self._is_in_block:
@@ -268,7 +280,7 @@ class JobShare:
             return self._follow_or_rest(epoch_end) if was_held_back else Work.REST
 
         self._worker.resume()
-        await self._move_before_next_step()
+        await self._prepare_next_step()
         return Work.TRAIN
 
     def _find_epoch_end(self) -> float:
@@ -299,12 +311,19 @@ class JobShare:
         self.is_held_back = False  # so the next call rests, and loads merges
         return Work.FOLLOW
 
-    async def _move_before_next_step(self) -> None:
-        """Set ``position`` to the value that the trainer's counter has when this node's next step begins."""
+    async def _prepare_next_step(self) -> None:
+        """Choose the next step's scaling, and set ``position`` to the value of the trainer's counter at its beginning.
+
+        Only the node's last step reaches ``job.steps``. To know whether this is the last one, the method tries to
+        append the step after it to ``upcoming``.
+        """
+        if len(self.upcoming) == 1:
+            await self.take()
+        self._scaling = self._pace.choose_scaling(self.stride)
         # The counter is at the end if this step has turned up after what seemed to be the node's last one.
         self.position = min(self.position, self.job.steps - 1)
         if self.follows:  # the trainer first passes the steps of other nodes, up to the one before its own
-            self.position = max(self.position, await self._choose_position() - 1)
+            self.position = max(self.position, self._choose_position() - 1)
 
     async def take(self) -> bool:
         """Append one more step to ``upcoming``, which only this node will train. This may claim steps.
@@ -320,7 +339,7 @@ class JobShare:
             self.upcoming += (step,)
         return step is not None
 
-    async def begin_step(self) -> Step:
+    def begin_step(self) -> Step:
         """Begin the first ``upcoming`` step, move ``position`` to its end, and return it. Call it after ``TRAIN``."""
         number = self.upcoming[0]
         steps = self.job.steps
@@ -329,18 +348,14 @@ class JobShare:
             self.evaluations.plan = self.evaluations.plan.without_step(self._step_left_to_trainer)
         self._begun |= StepSet.between(number, number + 1)
 
-        chosen = await self._choose_position()
+        chosen = self._choose_position()
         limit = self.position + 1 if self.follows else steps
         self.position = min(chosen, limit)
-        return Step(number, self.position, self._pace.choose_scaling(self.stride))
+        return Step(number, self.position, self._scaling)
 
-    async def _choose_position(self) -> int:
-        """Return the value of the trainer's step counter after this node's next step.
-
-        Only the node's last step reaches ``job.steps``. To know whether this is the last one, the method tries to
-        append the step after it to ``upcoming``.
-        """
-        is_last = len(self.upcoming) == 1 and not await self.take()
+    def _choose_position(self) -> int:
+        """Return the value of the trainer's step counter after this node's next step."""
+        is_last = len(self.upcoming) == 1
         if self._is_founder and not self.trained:
             return min(self.position + 1, self.job.steps if is_last else self.job.steps - 1)
         if is_last:
@@ -387,8 +402,8 @@ class JobShare:
         if begun:
             self._worker.add_trained(begun)
 
-    async def finish_step(self, seconds: float) -> None:
-        """Remove the current step from ``upcoming``, set ``should_publish``, and estimate the job's progress again.
+    def finish_step(self, seconds: float) -> None:
+        """Remove the current step from ``upcoming``, and set ``should_publish``.
 
         Call it once for each :meth:`begin_step`, even if the optimizer has skipped the step.
 
@@ -399,13 +414,12 @@ class JobShare:
         self.upcoming = self.upcoming[1:]
         self._step_left_to_trainer = self.position
         self._claims.finish_step(seconds)
-        await self._claims.check_progress()
+        self._has_just_stepped = True
 
         is_merge_due = self._owes_merge or self._needs_merge()
         # A merge also loads the progress of other nodes, which must not come between the steps of a block.
         self._owes_merge = is_merge_due and self._is_in_block and not self.evaluations.is_alone
         self.should_publish = is_merge_due and not self._owes_merge
-        self._estimate = self._estimate_position()
 
     def rest(self) -> bool:
         """Publish everything that the node has trained, and load new merges into the model. Call it after ``REST``.
@@ -551,6 +565,9 @@ class JobShare:
         # The partners of this node are gone, and a due evaluation waits for steps that aren't merged.
         if not evaluations.is_alone and max(evaluations.find_unclaimed(position), default=0) > len(self.done):
             return True
+        if self._worker.postpones_merges and not evaluations.models.saving.list_intervals(steps):
+            return False  # the job keeps the merges that it makes anyway
+
         # Both are equal unless the script saves at this position. Very frequent saves get no merges of their own.
         previous_save = evaluations.models.saving.find_last_step(position - 1, steps)
         latest_save = evaluations.models.saving.find_last_step(position, steps)

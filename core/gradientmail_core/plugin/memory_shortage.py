@@ -5,11 +5,10 @@ The launcher then starts the script again: see ``hosts/agent/node.py``. Only hos
 """
 
 import os
-import re
 from collections.abc import Callable
 from typing import Final, Literal, TypeAlias
 
-from gradientmail_core.script_hosts.reports import report
+from gradientmail_core.script_hosts.reports import FAILED_ALLOCATION, report
 from gradientmail_core.utils.arithmetic import ceil_div
 
 Work: TypeAlias = Literal["training", "evaluation"]
@@ -17,12 +16,6 @@ Work: TypeAlias = Literal["training", "evaluation"]
 HALVINGS: Final = "_GRADIENTMAIL_HALVINGS"
 """The variable with one word for each time that the script has run out of memory: the kind of work that it did."""
 _REPORTED: Final = "gradientmail_is_reported"
-FAILED_ALLOCATION: Final = re.compile(
-    r"out of memory|can't allocate memory|_STATUS_\w*ALLOC(ATION)?_FAILED|CUFFT_ALLOC_FAILED|Invalid buffer size"
-    r"|unable to find an engine to execute|Unable to find a valid cuDNN algorithm|Insufficient Memory|metal::malloc",
-    re.IGNORECASE,
-)
-"""Metal, the CPU's allocator and CUDA's libraries raise a plain ``RuntimeError``. cuDNN finds no way without room."""
 
 
 def is_out_of_memory(error: BaseException) -> bool:

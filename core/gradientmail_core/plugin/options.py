@@ -11,7 +11,7 @@ from gradientmail_core.job.checks import STORED_MODE, choose_splitting, find_obs
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret, is_on_host
-from gradientmail_core.script_hosts.host_starter import HostStarter
+from gradientmail_core.script_hosts.host_starter import HostStarter, RunOptions
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, describe_mailbox
 from gradientmail_core.session.driver.early_agreement import EarlyAgreement
 from gradientmail_core.session.runtime.algorithm_dispatch import with_budget
@@ -20,6 +20,7 @@ from gradientmail_core.session.runtime.environment_variables import (
     SPLIT_WORK,
     algorithm_from_env,
     mailbox_from_env,
+    resolve_lease_timeout,
     resolve_role,
     resolve_split_work,
     resolve_switch,
@@ -58,7 +59,7 @@ class TrainerOptions:
     """The arguments that all integrations have. They become attributes of the callback or the strategy.
 
     * ``on``: machines that train too, which you reach with ssh: a name, a list, or :class:`Hosts`. They get this
-      script when the training begins, and share its job.
+      script at once, and share its job.
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
       (default: ``GRADIENTMAIL_MAILBOX`` in the environment, else with ``on`` the folder ``.gradientmail/run``).
     * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; with False, every node
@@ -154,6 +155,17 @@ class TrainerOptions:
         self._callbacks = given["callbacks"]
         self._has_stopped_saving = False
         self.stages = TrainerStages(self.mailbox, self.fixed_name, self._secret)
+        if hosts is not None and not self._may_follow_stored_run:  # otherwise their split_work isn't known yet
+            hosts.begin(self.describe_run())
+
+    def describe_run(self) -> RunOptions:
+        """Return what the machines of ``on=`` need to know of the run."""
+        lease_timeout = resolve_lease_timeout(self.lease_timeout, os.environ)
+        return RunOptions(self.mailbox, self._secret, lease_timeout, self.min_nodes)
+
+    @property
+    def _may_follow_stored_run(self) -> bool:
+        return self._splits_by_default and not is_on_host() and not is_own_mailbox(describe_mailbox(self.mailbox))
 
     @property
     def _secret(self) -> str | os.PathLike[str] | None:
@@ -168,7 +180,7 @@ class TrainerOptions:
         Args:
             on_leader: Calls a function on the node's first process, and returns its result on all processes.
         """
-        if not self._splits_by_default or is_on_host() or is_own_mailbox(describe_mailbox(self.mailbox)):
+        if not self._may_follow_stored_run:
             return
         connection = self.run_connection
         if on_leader(EarlyAgreement(self.mailbox, connection.secret, encrypt=connection.encrypt).has_separate_steps):

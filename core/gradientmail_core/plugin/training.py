@@ -36,7 +36,7 @@ from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.outputs import once
 from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.session.runtime.arrival import Arrival
-from gradientmail_core.session.runtime.environment_variables import resolve_lease_timeout, resolve_min_nodes
+from gradientmail_core.session.runtime.environment_variables import resolve_min_nodes
 from gradientmail_core.session.runtime.joining import check_steps_left
 from gradientmail_core.session.runtime.signals import sigterm
 from gradientmail_core.session.session import Session
@@ -661,14 +661,8 @@ class Training:
 
     def _start_hosts(self) -> None:
         """Start the machines of ``on=``, unless they are running. Only the node's first process calls this."""
-        options = self._options
-        if (hosts := options.run_connection.hosts) is not None:
-            hosts.start(
-                options.mailbox,
-                secret=options.run_connection.secret,
-                lease_timeout=resolve_lease_timeout(options.lease_timeout, os.environ),
-                min_nodes=self.min_nodes,
-            )
+        if (hosts := self._options.run_connection.hosts) is not None:
+            hosts.start(self._options.describe_run()._replace(min_nodes=self.min_nodes))
 
     def _join_without_route(self, trainer: TrainerAccess, saved: object) -> None:
         """Join the stage that this process has chosen, without searching the mailbox's trainings for a match.

@@ -42,6 +42,8 @@ class StepSet:
 
     def __or__(self, other: "StepSet") -> "StepSet":
         """Return the union of both sets. Ranges that overlap or touch are joined."""
+        if not other.ranges:
+            return self
         joined: list[tuple[int, int]] = []
         for start, stop in sorted(self.ranges + other.ranges):
             if joined and start <= joined[-1][1]:
@@ -52,6 +54,8 @@ class StepSet:
 
     def __sub__(self, other: "StepSet") -> "StepSet":
         """Return the steps of this set that aren't in ``other``."""
+        if not (self.ranges and other.ranges):
+            return self
         remaining: list[tuple[int, int]] = []
         holes = other.ranges
         index = 0

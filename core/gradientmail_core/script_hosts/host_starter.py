@@ -1,9 +1,9 @@
-"""Starts the hosts of ``on=`` when the script joins a run.
+"""Starts the hosts of ``on=`` as soon as the script names them.
 
 Special cases (Hosts):
 
-* With ``on=``, the hosts start when the script's first training begins, and serve all its trainings. They are freed
-  when the script ends, also after Ctrl-C, an exception or ``kill -9``.
+* With ``on=``, the hosts start when the script creates its callback, strategy or session, and serve all its
+  trainings. They are freed when the script ends, also after Ctrl-C, an exception or ``kill -9``.
 * Hosts repeat Lightning's own processes, and on Linux a ``torchrun`` or ``accelerate launch`` around the script. Other
   launchers need ``gradientmail run --on``, and so do ``--no-local`` and ``--each-gpu`` for your own computer.
 * If a script with ``on=`` runs under ``gradientmail run --on``, the command adds to its hosts and options. Only
@@ -13,14 +13,14 @@ Special cases (Hosts):
 
 import importlib
 import json
+import multiprocessing
 import os
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import join_names, logger
@@ -40,6 +40,9 @@ from gradientmail_core.utils.user_text import ENV_PREFIX
 LAUNCHER: Final = "gradientmail_core.hosts.script_launch"
 EARLIER_LOADS: Final = "gradientmail_core.launcher.startup.gradientmail_hub.earlier_loads"
 """The launcher's hook that tells it which models and datasets the hosts may ask for."""
+LOADS_FILE: Final = "loads"
+RANKS: Final = ("RANK", "LOCAL_RANK", "MLX_RANK")
+STDERR: Final = 2
 STARTED: Final = "started"
 """The launcher's reply, unless it has an error."""
 STARTS_NOTHING: Final = (
@@ -48,11 +51,28 @@ STARTS_NOTHING: Final = (
 )
 
 
+class RunOptions(NamedTuple):
+    """The run in which the hosts train.
+
+    Attributes:
+        mailbox: The mailbox of this computer's run.
+        secret: The run's secret or its file; None for that of the environment, if any.
+        lease_timeout: The seconds without a sign of life after which a node counts as down.
+        min_nodes: The number of nodes that a new run waits for.
+    """
+
+    mailbox: str | os.PathLike[str] | Mailbox
+    secret: str | os.PathLike[str] | None
+    lease_timeout: float
+    min_nodes: int
+
+
 class HostStarter:
     """Starts the script on the ssh hosts that a session or a plugin got as ``on=``, through a launcher process.
 
     Every process of the script may construct this: ranks, workers of a loader, and the script's copies on the hosts.
-    That starts nothing. Only the process that joins the run for this machine calls :meth:`start`.
+    That starts nothing. Each may call :meth:`begin`. Only the process that joins the run for this machine calls
+    :meth:`start`.
 
     Raises:
         ConfigurationError: If ``on`` describes no hosts, or if there is no script to send them.
@@ -71,24 +91,19 @@ class HostStarter:
         if LauncherFolder.find() is None:
             LauncherFolder.create()
 
-    def start(
-        self,
-        mailbox: str | os.PathLike[str] | Mailbox,
-        *,
-        secret: str | os.PathLike[str] | None,
-        lease_timeout: float,
-        min_nodes: int,
-    ) -> None:
-        """Have a launcher start the script on the hosts, so that they train in ``mailbox``.
+    def begin(self, run: RunOptions) -> None:
+        """In the script's first process, start a launcher ahead of the training, without waiting for it."""
+        folder = LauncherFolder.find()
+        is_first_rank = all(os.environ.get(name, "0") == "0" for name in RANKS)
+        is_first = is_first_rank and multiprocessing.parent_process() is None
+        if is_first and folder is not None and self._script is not None and self._script.words:
+            self._launch(self._script, folder, run)
+
+    def start(self, run: RunOptions) -> None:
+        """Have a launcher start the script on the hosts, unless :meth:`begin` has, and wait until it has the project.
 
         This doesn't wait for the hosts, and may be called again. If a launcher is running already, it gets the hosts
         that it doesn't have yet. On a host, this does nothing.
-
-        Args:
-            mailbox: The mailbox of this computer's run.
-            secret: The run's secret or its file; None for that of the environment, if any.
-            lease_timeout: The seconds without a sign of life after which a node counts as down.
-            min_nodes: The number of nodes that a new run waits for.
 
         Raises:
             ConfigurationError: If the project can't be sent, or an earlier start of it still runs in this mailbox. A
@@ -100,31 +115,54 @@ class HostStarter:
         if self._script is None or folder is None:
             self._pass_to_command()
             return
-        if folder.is_alive("launcher"):
+
+        is_new = self._launch(self._script, folder, run)
+        if folder.is_launcher_starting:
+            importlib.import_module(EARLIER_LOADS).begin_notes(str(folder.path / LOADS_FILE))
+            started_at = time.monotonic()
+            reply = folder.take_reply()  # it comes once the project is listed, which the training is about to change
+            if reply != STARTED:  # an error arrives as its cause and its remedy
+                raise ConfigurationError(*(reply or ("The hosts' launcher has failed.", "Its error is printed above.")))
+            os.environ[LAUNCHER_SECONDS] = f"{time.monotonic() - started_at:.2f}"
+            os.environ[HOSTS] = "1"
+        if not is_new:
             report(requested_hosts=[self._describe_hosts()])
-            return
-        if not self._script.words:
+
+    def _launch(self, script: ScriptStart, folder: LauncherFolder, run: RunOptions) -> bool:
+        """Start the launcher as a background process unless there is one, and return whether it is new."""
+        if folder.is_launcher_starting or folder.is_alive("launcher"):
+            return False
+        if not script.words:
             raise ConfigurationError(
                 "on= can't repeat the command that has started this script's processes.",
                 "Start your usual command with `gradientmail run --on HOST -- COMMAND` instead.",
             )
 
-        variables = self.variables | {
-            ENV_PREFIX + "MAILBOX": describe_mailbox(mailbox),
-            ENV_PREFIX + "LEASE_TIMEOUT": f"{lease_timeout}s",
+        environment = {name: value for name, value in os.environ.items() if name not in (REPORT, SCRIPT_FOLDER)}
+        environment |= self.variables | {
+            ENV_PREFIX + "MAILBOX": describe_mailbox(run.mailbox),
+            ENV_PREFIX + "LEASE_TIMEOUT": f"{run.lease_timeout}s",
+            importlib.import_module(EARLIER_LOADS).LOADS: str(folder.path / LOADS_FILE),
         }
-        if read_literal_secret(secret, os.environ) is not None:
-            variables[ENV_PREFIX + "SECRET"] = _locate_secret(secret or os.environ[ENV_PREFIX + "SECRET"])
-        notes = str(folder.path / "loads")
-        earlier_loads = importlib.import_module(EARLIER_LOADS)
-        variables[earlier_loads.LOADS] = notes
+        if read_literal_secret(run.secret, os.environ) is not None:
+            environment[ENV_PREFIX + "SECRET"] = _locate_secret(run.secret or os.environ[ENV_PREFIX + "SECRET"])
         report(is_stopped=False)  # an earlier training may have been interrupted
-        script = replace(self._script, loaded_files=_encode_loaded_files())
-        request = {"script": asdict(script), "hosts": self._describe_hosts(), "min_nodes": min_nodes}
-        started_at = time.monotonic()
-        _start_launcher(self._script.folder, variables, request, meanwhile=lambda: earlier_loads.begin_notes(notes))
-        os.environ[LAUNCHER_SECONDS] = f"{time.monotonic() - started_at:.2f}"
-        os.environ[HOSTS] = "1"
+
+        script = replace(script, loaded_files=_encode_loaded_files())
+        request = {"script": asdict(script), "hosts": self._describe_hosts(), "min_nodes": run.min_nodes}
+        folder.request.write_text(json.dumps(request))
+        launcher = subprocess.Popen(
+            # With -P, a file of the project can't replace one of the launcher's modules.
+            [sys.executable, "-P", "-m", LAUNCHER, folder.path],
+            cwd=script.folder,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=STDERR,
+            start_new_session=True,  # it must outlive a signal to the script's process group, to stop the hosts
+        )
+        threading.Thread(target=launcher.wait, name="gradientmail-launcher", daemon=True).start()
+        folder.expect_reply(launcher.pid)
+        return True
 
     def _pass_to_command(self) -> None:
         """Ask the ``gradientmail run`` around this script to start the hosts, or warn if no launcher is listening."""
@@ -167,41 +205,3 @@ def _locate_secret(secret: str | os.PathLike[str]) -> str:
     """
     path = os.path.expanduser(secret)
     return os.path.abspath(path) if os.path.isfile(path) else os.fspath(secret)
-
-
-def _start_launcher(
-    project: str, variables: Mapping[str, str], request: Mapping[str, object], meanwhile: Callable[[], None]
-) -> None:
-    """Start the launcher as a background process, send it the request, and wait for its reply.
-
-    It replies once it has listed the project's files, which the training is about to change.
-
-    Args:
-        project: The project's folder, in which the launcher runs.
-        variables: Further environment variables for the launcher.
-        request: The script's command, the hosts and ``min_nodes``, as JSON values.
-        meanwhile: Work to do while the launcher starts.
-
-    Raises:
-        ConfigurationError: If the launcher reports an error, or fails.
-    """
-    environment = {name: value for name, value in os.environ.items() if name not in (REPORT, SCRIPT_FOLDER)}
-    launcher = subprocess.Popen(
-        # With -P, a file of the project can't replace one of the launcher's modules.
-        [sys.executable, "-P", "-m", LAUNCHER, os.environ[SCRIPT_FOLDER]],
-        cwd=project,
-        env=environment | dict(variables),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        start_new_session=True,  # it must outlive a signal to the script's process group, to stop the hosts
-    )
-    threading.Thread(target=launcher.wait, name="gradientmail-launcher", daemon=True).start()
-
-    assert launcher.stdin is not None and launcher.stdout is not None, "both are pipes"
-    with launcher.stdin, launcher.stdout:
-        launcher.stdin.write(json.dumps(request).encode() + b"\n")
-        launcher.stdin.flush()
-        meanwhile()
-        reply = json.loads(launcher.stdout.readline() or "null")
-    if reply != STARTED:  # an error arrives as its cause and its remedy
-        raise ConfigurationError(*(reply or ("The hosts' launcher has failed.", "Its error is printed above.")))

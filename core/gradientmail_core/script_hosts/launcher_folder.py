@@ -1,6 +1,7 @@
 """The temporary folder through which a script and its launcher talk, and notice each other's end."""
 
 import atexit
+import json
 import os
 import shutil
 import signal
@@ -10,7 +11,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal, Self
+from typing import Any, Final, Literal, Self
 
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.utils.launch_environment import REPORT, SCRIPT_FOLDER
@@ -56,6 +57,42 @@ class LauncherFolder:
     def reports(self) -> Path:
         """The file to which the script appends its progress reports."""
         return self.path / "report"
+
+    @property
+    def request(self) -> Path:
+        """The file with the hosts and the script that a new launcher is to start."""
+        return self.path / "request"
+
+    def expect_reply(self, launcher_pid: int) -> None:
+        """Note that a launcher has been started, so that any process of the script can wait for its reply."""
+        (self.path / "starting").write_text(str(launcher_pid))
+
+    @property
+    def is_launcher_starting(self) -> bool:
+        """Whether a launcher has been started, and no process has taken its reply yet."""
+        return (self.path / "starting").exists()
+
+    def reply(self, value: object) -> None:
+        """Store the launcher's only reply, unless the script has ended."""
+        with suppress(FileNotFoundError):
+            (self.path / "reply.new").write_text(json.dumps(value))
+            (self.path / "reply.new").replace(self.path / "reply")
+
+    def take_reply(self) -> Any:
+        """Wait for the starting launcher's reply, and return it; None if the launcher has ended without one."""
+        starting = self.path / "starting"
+        reply = self.path / "reply"
+        with suppress(ProcessLookupError):
+            while not reply.exists():
+                os.kill(int(starting.read_text()), 0)
+                time.sleep(POLL_SECONDS)
+        starting.unlink()
+        try:
+            return json.loads(reply.read_text())
+        except FileNotFoundError:
+            return None
+        finally:
+            reply.unlink(missing_ok=True)
 
     def hold(self, side: Side) -> None:
         """Lock the file of ``side`` until this process ends, so that the other side sees that it is running.

@@ -5,9 +5,18 @@ Each report is a line of JSON in a file, with changes to the fields of ``hosts/a
 
 import json
 import os
+import re
 from contextlib import suppress
+from typing import Final
 
 from gradientmail_core.utils.launch_environment import REPORT
+
+FAILED_ALLOCATION: Final = re.compile(
+    r"out of memory|can't allocate memory|_STATUS_\w*ALLOC(ATION)?_FAILED|CUFFT_ALLOC_FAILED|Invalid buffer size"
+    r"|unable to find an engine to execute|Unable to find a valid cuDNN algorithm|Insufficient Memory|metal::malloc",
+    re.IGNORECASE,
+)
+"""Metal, the CPU's allocator and CUDA's libraries raise a plain ``RuntimeError``. cuDNN finds no way without room."""
 
 
 def report(**changes: object) -> None:

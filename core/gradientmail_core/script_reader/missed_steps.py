@@ -95,6 +95,8 @@ class MissedSteps:
         candidates = missed if self._has_begun else find_switches(self._conditions, missed, self._tell)
         self._next_step = max(self._next_step, step + self._increment)
         self._has_begun = True
+        if not (missed or any(self._unseen.values())):
+            return step
         if missed:
             for condition in self._conditions:
                 if condition.test is None or condition.alternates:

@@ -12,12 +12,18 @@ if there is no mailbox. The subpackages, top to bottom:
 * ``runtime``: the threads, settings, joining, resuming and signals under a session.
 """
 
-from gradientmail_core.protocol.node_names import default_node
-from gradientmail_core.session.admin.download import load_latest
-from gradientmail_core.session.distributed_session import DistributedSession as DistributedSession
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
-from gradientmail_core.session.runtime.signals.spot_notices import announce_preemption
-from gradientmail_core.session.session import Session
-from gradientmail_core.session.unshared_session import UnsharedSession as UnsharedSession
+from typing import TYPE_CHECKING
 
-__all__ = ["Algorithm", "Session", "announce_preemption", "default_node", "load_latest"]
+from gradientmail_core.utils.lazy_names import import_on_use
+
+if TYPE_CHECKING:
+    from gradientmail_core.session.admin.download import load_latest
+    from gradientmail_core.session.runtime.signals.spot_notices import announce_preemption
+    from gradientmail_core.session.session import Session
+
+__all__ = ["Session", "announce_preemption", "load_latest"]
+
+__getattr__ = import_on_use(
+    __name__,
+    {"admin.download": "load_latest", "runtime.signals.spot_notices": "announce_preemption", "session": "Session"},
+)

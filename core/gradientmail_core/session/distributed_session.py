@@ -281,6 +281,3 @@ class DistributedSession(Session):
         if not self.is_joined:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
         return self._node.session
-
-
-Session._for_several_processes = DistributedSession

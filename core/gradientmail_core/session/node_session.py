@@ -22,8 +22,9 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.admin.download import load_latest
 from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm, find_adopted
+from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.arrival import Arrival
+from gradientmail_core.session.runtime.nodes import find_adopted
 from gradientmail_core.session.session import Session
 from gradientmail_core.tensors.model import Model, RestorableModel, backup_parameters
 

@@ -15,8 +15,9 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from pkgutil import resolve_name
 from types import TracebackType
-from typing import Any, ClassVar, Final, Self, SupportsFloat, TypeVar, cast
+from typing import Any, Final, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.data.node_seeds import node_seed, shift_random_seeds
@@ -40,7 +41,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOU
 from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
 from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret
-from gradientmail_core.script_hosts.host_starter import HostStarter, free_hosts
+from gradientmail_core.script_hosts.host_starter import HostStarter, RunOptions, free_hosts
 from gradientmail_core.script_hosts.hosts import HostsLike
 from gradientmail_core.script_hosts.lead import wait_for_lead
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, list_user_variables
@@ -99,6 +100,7 @@ from gradientmail_core.utils.clock import SystemClock
 from gradientmail_core.utils.launch_environment import is_launched
 from gradientmail_core.utils.limits import MAX_WHOLE, check_limit
 from gradientmail_core.utils.loaded_files import LOADED_FILES
+from gradientmail_core.utils.polling import PAID, PAUSED
 from gradientmail_core.utils.units import parse_seconds
 from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 
@@ -202,10 +204,6 @@ class Session:
       machine without one. The job continues after the furthest. Begin your loop with the epoch of that step.
     """
 
-    _for_several_processes: ClassVar["type[Session]"]
-    """The subclass for a node of several processes, which enters itself here."""
-    _for_no_mailbox: ClassVar["type[Session]"]
-    """The subclass that does nothing, which enters itself here."""
     _process_count = 1
     _saved_run: object = None
     """The id of the run from which the state in :meth:`load_state_dict` comes."""
@@ -217,9 +215,9 @@ class Session:
     def __new__(cls, model: object, **options: object) -> Self:
         """Create an :class:`UnsharedSession` or a :class:`DistributedSession` instead, where one of them is needed."""
         if cls is Session and not _needs_run(options):
-            return cast(Self, super().__new__(cls._for_no_mailbox))
+            return cast(Self, super().__new__(resolve_name(f"{__package__}.unshared_session:UnsharedSession")))
         if cls is Session and has_other_processes(model):
-            return cast(Self, super().__new__(cls._for_several_processes))
+            return cast(Self, super().__new__(resolve_name(f"{__package__}.distributed_session:DistributedSession")))
         return super().__new__(cls)
 
     @reject_misplaced_settings("Session")
@@ -342,6 +340,11 @@ class Session:
             logger.warning("%s", sentence)
             report(warning=sentence)
         self._hint = SplitWorkHint(is_due=is_off_by_default and obstacle is None)
+        if self._hosts is not None:
+            self._hosts.begin(self._describe_run())
+
+    def _describe_run(self) -> RunOptions:
+        return RunOptions(self._mailbox, self._plan.secret, self._plan.timeouts.lease, self._plan.min_nodes)
 
     def _make_parts(self) -> None:
         """Create the mailbox, the engine and the other parts that serve one run, in a state that isn't joined.
@@ -386,7 +389,7 @@ class Session:
     def join(self) -> Self:
         """Join the run at the mailbox, or create it, and load its newest parameters into the model.
 
-        This starts the machines of ``on``, and waits for ``min_nodes``.
+        This waits for ``min_nodes``.
 
         Returns:
             The session itself.
@@ -401,10 +404,7 @@ class Session:
             raise SessionClosed("This session was already used.", "Make a new Session.")
         replace_earlier_sessions(self, self._model)
         if self._hosts is not None:
-            plan = self._plan
-            self._hosts.start(
-                self._mailbox, secret=plan.secret, lease_timeout=plan.timeouts.lease, min_nodes=plan.min_nodes
-            )
+            self._hosts.start(self._describe_run())
         try:
             if self._route is None:
                 wait_for_lead(lambda lead: lead.has_run)  # a host must not create the run
@@ -934,7 +934,8 @@ class Session:
             self._exit.fail_poisoned()
         if TERMINATION.is_requested:
             self.close()
-        joined.waiting.wait_for_news(joined.learner)
+        is_unused = self.node in self._engine.run_view.unused_nodes
+        joined.waiting.wait_for_news(joined.learner, PAID.floor if is_unused else PAUSED.floor)
 
     def _suggest_split_work(self, event: Event) -> None:
         """At the first merge of several nodes that may repeat each other's work, emit a hint at ``split_work``."""
@@ -1071,7 +1072,7 @@ class Session:
     @property
     def _was_alone(self) -> bool:
         """Whether this node has heard of no other node in the run."""
-        return self._engine.run_view.nodes.known.heartbeats.keys() <= {self.node}
+        return not self._engine.run_view.nodes.has_met_others
 
     @property
     def global_step(self) -> int:

@@ -174,6 +174,3 @@ def _announce() -> None:
     """Tell the user once that nothing is shared. Under ``torchrun``, only the first process does."""
     if os.environ.get("RANK", "0") == "0":
         write_line(logging.INFO, "This script trains alone. To share it: gradientmail run --on HOST -- COMMAND")
-
-
-Session._for_no_mailbox = UnsharedSession

@@ -8,8 +8,9 @@ Read ``model.py`` first. Its ``MlxModel`` copies parameters out of a module and 
 * ``checkpoint.py``: the state with which another process continues the training.
 """
 
-import importlib
 from typing import TYPE_CHECKING
+
+from gradientmail_core.utils.lazy_names import import_on_use
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.mlx.checkpoint import MlxCheckpoint
@@ -17,11 +18,5 @@ if TYPE_CHECKING:
 
 __all__ = ["MlxCheckpoint", "MlxModel"]
 
-_MODULES = {"MlxCheckpoint": "checkpoint", "MlxModel": "model"}
-
-
-def __getattr__(name: str) -> object:
-    """Import a class when it is first used, so that importing another module of this package doesn't load MLX."""
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+# Importing another module of this package must not load MLX.
+__getattr__ = import_on_use(__name__, {"checkpoint": "MlxCheckpoint", "model": "MlxModel"})

@@ -9,8 +9,9 @@ Read ``model.py`` first. Its ``TorchModel`` copies parameters out of a module an
 * ``checkpoint.py``, ``optimizer_state.py``: the state with which another process continues the training.
 """
 
-import importlib
 from typing import TYPE_CHECKING
+
+from gradientmail_core.utils.lazy_names import import_on_use
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch.checkpoint import TorchCheckpoint
@@ -18,11 +19,5 @@ if TYPE_CHECKING:
 
 __all__ = ["TorchCheckpoint", "TorchModel"]
 
-_MODULES = {"TorchCheckpoint": "checkpoint", "TorchModel": "model"}
-
-
-def __getattr__(name: str) -> object:
-    """Import a class when it is first used, so that importing another module of this package doesn't load PyTorch."""
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+# Importing another module of this package must not load PyTorch.
+__getattr__ = import_on_use(__name__, {"checkpoint": "TorchCheckpoint", "model": "TorchModel"})

@@ -162,7 +162,7 @@ class TorchModel:
         refuse_equal_names([*trainable, *self._buffers])
         self._trainable: Mapping[str, ModelTensor] = {tensor.name: tensor for tensor in [*trainable, *self._buffers]}
         # A bound method here would be a reference cycle, which keeps the model alive.
-        self._write_watch = WriteWatch(partial(_find_parameter, self._trainable))
+        self._write_watch = WriteWatch(partial(_find_parameter, self._trainable), len(self._trainable))
         self._frozen = tuple(tensor for tensor in tensors if tensor.name not in self._trainable)
         self._schema = Schema.of([*_parameter_specs(module, trainable), *_buffer_specs(self._buffers)], self._attribute)
 

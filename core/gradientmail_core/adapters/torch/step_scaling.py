@@ -17,6 +17,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
@@ -56,14 +57,14 @@ class FirstMoments:
     """Rescales Adam's first moments when ``beta1`` changes during training, so that the bias correction stays right.
 
     A shared job raises ``beta1`` to a power that depends on the number of nodes. This class remembers the power of each
-    parameter's last step. A loaded state is assumed to have the current power.
+    parameter's last step. A loaded state is assumed to have the power of the first step here.
     """
 
     def __init__(self) -> None:
         self._powers: dict[int, int] = {}  # by parameter, because ZeRO 3 steps a group in parts
         self._steps: dict[int, int] = {}
+        self._first_power = 0
 
-    @torch.no_grad()
     def prepare_step(self, optimizer: Optimizer, group: dict[str, Any], power: int) -> None:
         """Before a step of a parameter group, rescale its first moments in place if the power of ``beta1`` changes.
 
@@ -71,12 +72,14 @@ class FirstMoments:
             group: The parameter group, which still has the script's own ``betas``.
             power: The power to which ``beta1`` is raised in the coming step.
         """
-        if not all(group.get(name, True) for name in _BIAS_CORRECTION_KEYS):
+        self._first_power = self._first_power or power
+        has_changed = self._powers or power != self._first_power
+        if not (has_changed and all(group.get(name, True) for name in _BIAS_CORRECTION_KEYS)):
             return
         for parameter in group["params"]:
             key = id(parameter)
             state = optimizer.state.get(parameter, {})
-            old_power = self._powers.get(key, power)
+            old_power = self._powers.get(key, self._first_power)
             self._powers[key] = power
             self._steps[key] = self._steps.get(key, 0) + 1 if state else 0
             if old_power == power or self._steps[key] > _BIASED_STEPS:
@@ -86,7 +89,7 @@ class FirstMoments:
             if moment is not None and steps is not None:
                 # A fused optimizer has a state without a step after an overflow.
                 steps = steps.clamp(min=1) if isinstance(steps, Tensor) else max(steps, 1)
-                moment.mul_(compute_moment_factor(group["betas"][0], steps, old_power, power))
+                moment.detach().mul_(compute_moment_factor(group["betas"][0], steps, old_power, power))
 
 
 def _find_moment(state: dict[str, Any]) -> Tensor | None:
@@ -140,8 +143,8 @@ class ProdigyScaling:
 
 def is_prodigy(optimizer: object, group: Mapping[str, Any]) -> bool:
     """Return whether the optimizer is of a class named ``Prodigy``, and the parameter group has Prodigy's settings."""
-    is_named = any(cls.__name__ == "Prodigy" for cls in type(optimizer).__mro__)
-    return is_named and {"betas", "d", "d_coef"} <= group.keys()
+    has_settings = {"betas", "d", "d_coef"} <= group.keys()
+    return has_settings and any(cls.__name__ == "Prodigy" for cls in type(optimizer).__mro__)
 
 
 class _Change(NamedTuple):
@@ -341,7 +344,12 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
 
 def _is_adam(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     """Return whether the optimizer is a known variant of Adam or AdamW, and the parameter group has ``betas``."""
-    return "betas" in group and any(_ADAM.fullmatch(cls.__name__) for cls in type(optimizer).__mro__)
+    return "betas" in group and _is_adam_class(type(optimizer))
+
+
+@cache
+def _is_adam_class(kind: type) -> bool:
+    return any(_ADAM.fullmatch(cls.__name__) for cls in kind.__mro__)
 
 
 def _choose_standard_values(

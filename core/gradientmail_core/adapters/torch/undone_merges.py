@@ -31,7 +31,10 @@ from gradientmail_core.adapters.torch.shards import local_shard
 Values = NDArray[np.float64]
 
 WATCHED_TENSORS: Final = 8
-"""Watched tensors of a fragment. Each costs a few tiny kernels in a merge."""
+"""The most watched tensors of a fragment. All fragments together get twice as many, or one each.
+
+Each costs a few tiny kernels in a merge.
+"""
 
 SAMPLED_VALUES: Final = 64
 """Values that are sampled from each watched tensor."""
@@ -123,9 +126,11 @@ class WriteWatch:
 
     Args:
         find: Returns the model's tensor with a name.
+        count: The number of the model's trained tensors.
     """
 
-    def __init__(self, find: Callable[[str], Tensor]) -> None:
+    def __init__(self, find: Callable[[str], Tensor], count: int = 0) -> None:
+        self._count = count
         self._find_tensor = find
         # Samples by tensor name. Both dictionaries are emptied at the next step.
         self._before: dict[str, Tensor] = {}  # from before the first write
@@ -137,14 +142,16 @@ class WriteWatch:
     @contextmanager
     def writing(self, names: Sequence[str]) -> Iterator[None]:
         """Context for a write into the named tensors. It samples a few of them before and after the write."""
-        chosen = _choose_watched(names)
+        chosen = _choose_watched(names, self._count)
         self._before.update(self._sample(name for name in chosen if name not in self._before))
         yield
         self._after.update(self._sample(name for name in names if name in self._before or name in self._after))
 
     def note_read(self, names: Sequence[str]) -> None:
         """Sample a few of the named tensors, so that :meth:`has_changed` notices changes until the next step."""
-        self._after.update(self._sample(name for name in _choose_watched(names) if name not in self._after))
+        self._after.update(
+            self._sample(name for name in _choose_watched(names, self._count) if name not in self._after)
+        )
 
     def check_step(self) -> list[str]:
         """Note an optimizer step, and return the names of the tensors whose last write was undone.
@@ -217,9 +224,9 @@ class WriteWatch:
         ]
 
 
-def _choose_watched(names: Sequence[str]) -> Sequence[str]:
-    """Return at most ``WATCHED_TENSORS`` of the names, evenly spaced."""
-    stride = max(math.ceil(len(names) / WATCHED_TENSORS), 1)
+def _choose_watched(names: Sequence[str], count: int) -> Sequence[str]:
+    """Return at most ``WATCHED_TENSORS`` of the names, evenly spaced, for a model of ``count`` tensors."""
+    stride = max(math.ceil(len(names) / WATCHED_TENSORS), count // (2 * WATCHED_TENSORS), 1)
     return names[::stride]
 
 

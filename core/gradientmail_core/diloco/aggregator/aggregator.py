@@ -195,7 +195,7 @@ class Aggregator:
             agreement=result.agreement if result is not None else None,
             newest_step=self._find_newest_step(collected),
             expected_step=estimate_newest_step(collected, state.settings, latest.estimates, clock.now()),
-            aggregator=self._choose_next_aggregator(state.find_expected_nodes() - collected.reported),
+            aggregator=self._choose_next_aggregator({*self._run_view.nodes.live_trainers()} - collected.reported),
             skipped_version=state.skipped_version,
             live_learners=self._run_view.nodes.live_learners(),
             list_evaluations=self._run_view.list_evaluations,
@@ -387,10 +387,11 @@ class Aggregator:
     def _choose_next_aggregator(self, absent: Collection[str] = ()) -> str:
         """Return the name of the node that is to aggregate the fragment's next round. Usually it is this one again.
 
-        If any node may aggregate, nodes that are suspected of a fault aren't candidates.
+        If any node may aggregate, nodes that are suspected of a fault aren't candidates. Nor are resting ones, whose
+        connections would hold up those that train.
 
         Args:
-            absent: The nodes that have missed this round, and may have crashed.
+            absent: The nodes that have no part in this round. They may have crashed.
         """
         fragment = self._state.latest.fragment
         run_view = self._run_view
@@ -407,6 +408,8 @@ class Aggregator:
         suspects = {suspect.node for suspect in checks.suspects if suspect.refusals}
         suspects |= {failure.node for failure in checks.failures}
         live = tuple(node for node in live if node not in suspects)
+        if not leaving:
+            live = tuple(node for node in live if node not in run_view.resting_nodes)
         return choose_next_aggregator(
             self._host.node,
             run=self._run.id,

@@ -102,6 +102,7 @@ class Learner:
         on_aligned: Called after a commit was written into the model.
         on_delivery: Called on the delivering thread when a message has arrived.
         request_restore: Asks the engine for a fragment's parameters again, after a disk has failed.
+        can_postpone: Returns whether a fragment that is due, with this many unpublished steps, may wait longer.
         resumed_state: The counters from a checkpoint, if the node continues from one.
         kept_fragments: The fragments that keep the checkpoint's parameters instead of their commit.
         alignment_states: The checkpoint's state of each fragment's aligner.
@@ -123,6 +124,7 @@ class Learner:
         on_tokens_accounted: Callable[[TokensAccounted], None] = lambda event: None,
         count_live_learners: Callable[[], int] = lambda: 1,
         request_restore: Callable[[int], None] = lambda fragment: None,
+        can_postpone: Callable[[int, int], bool] = lambda fragment, steps: False,
         resumed_state: LearnerState | None = None,
         kept_fragments: frozenset[int] = frozenset(),
         alignment_states: Sequence[AlignmentState] = (),
@@ -135,6 +137,7 @@ class Learner:
         # With overlap_steps="auto", training may wait to keep in step with other nodes, or for a quick merge.
         self._may_wait = overlap_steps == AUTOMATIC
         self._keeps_in_step = False
+        self._merges_within_step = False
         self.crashed_at = -float("inf")
         """When another node was last found to have crashed."""
         self._in_step_waits = keeping_in_step.Waits()
@@ -148,6 +151,7 @@ class Learner:
         self._on_tokens_accounted = on_tokens_accounted
         self._count_live_learners = count_live_learners
         self._request_restore = request_restore
+        self._can_postpone = can_postpone
 
         self._lost_commits: dict[int, list[LoadedCommit]] = {}  # by fragment; a disk has lost their parameters
         self._inbox = Inbox()
@@ -352,6 +356,7 @@ class Learner:
         is_shared = record is not None and len(record.participants) > 1
         self._merge_wait = end_wait(self._merge_wait, self._now(), commit.latest.committed_at, is_shared=is_shared)
         self._keeps_in_step = self._may_wait and keeping_in_step.can_keep_in_step(commit.latest, self._step_seconds)
+        self._merges_within_step = keeping_in_step.merges_within_step(commit.latest, self._step_seconds)
         if is_shared:  # a much slower node misses many rounds
             self._slowest_step_seconds = commit.latest.estimates.slowest_step_seconds
 
@@ -435,10 +440,16 @@ class Learner:
         """Publish the fragments that are due, unless training will end before their commits could arrive."""
         if self._lags and self.steps_left < median(self._lags):
             return  # the commit would arrive after the last step, and the last snapshot would have to wait for it
-        may_wait = self._waits_briefly and not self._keeps_in_step
+        may_wait = self._waits_briefly and not self._merges_within_step
+        snapshots = []
         for fragment in find_due_fragments(self.state, self._in_flight, self._early_fragments):
+            steps = self.state.local_step - self.state.counters[fragment].aligned_step
+            if fragment not in self._early_fragments and self._can_postpone(fragment, steps):
+                continue
             # A node alone gets back what it has trained.
-            self._publish_fragment(fragment, may_wait=may_wait and self._count_live_learners() > 1)
+            snapshots += self._prepare_publishing(fragment, may_wait=may_wait and self._count_live_learners() > 1)
+        for snapshot in snapshots:  # only now, because encoding them would slow down the copies
+            self._publish(snapshot)
         self._next_due_step = max(find_next_due_step(self.state), self.state.local_step + 1)
 
     def publish_trained(self) -> None:
@@ -452,14 +463,18 @@ class Learner:
             if counters.outstanding is None and self.state.local_step > counters.aligned_step:
                 self._publish_fragment(fragment)
 
-    def _publish_fragment(self, fragment: int, *, may_wait: bool = False) -> None:
-        """Take a snapshot of a fragment and pass it to the engine, unless the fragment has merged the whole job.
+    def _publish_fragment(self, fragment: int) -> None:
+        for snapshot in self._prepare_publishing(fragment):
+            self._publish(snapshot)
+
+    def _prepare_publishing(self, fragment: int, *, may_wait: bool = False) -> list[Snapshot]:
+        """Take a snapshot of a fragment, and count it as published. There is none if it has merged the whole job.
 
         Args:
             may_wait: Whether training may pause briefly for the merge, if that pays.
         """
         if self.job is not None and self.job.is_complete(fragment):
-            return
+            return []
         snapshot = self._take_snapshot(fragment)
         if self.job is not None:
             snapshot = replace(
@@ -471,8 +486,8 @@ class Learner:
             now = self._now()
             self._merge_wait = start_wait(self._merge_wait, now)
             snapshot = replace(snapshot, wait_seconds=self._merge_wait.count_seconds_left(now))
-        self._publish(snapshot)
         self.state = mark_published(self.state, fragment)
+        return [snapshot]
 
     def _copy_fragment(self, fragment: int) -> ModelArray:
         """Return a copy of the fragment's current parameters, in the number format of its snapshots."""

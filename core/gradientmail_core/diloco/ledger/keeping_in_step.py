@@ -41,6 +41,11 @@ class Waits:
     ends_at: float | None = None
 
 
+def merges_within_step(latest: LatestCommit, step_seconds: float) -> bool:
+    """Return whether the rounds of a job are shorter than a step, so that a node lacks a commit for only one."""
+    return latest.has_job_rhythm and ROUND_COMMITS * latest.estimates.commit_seconds < step_seconds
+
+
 def can_keep_in_step(latest: LatestCommit, step_seconds: float) -> bool:
     """Return whether the nodes of a job should align their steps in time, so that they can merge after each one.
 
@@ -49,9 +54,9 @@ def can_keep_in_step(latest: LatestCommit, step_seconds: float) -> bool:
     """
     estimates = latest.estimates
     is_shared = latest.record is not None and latest.record.participant_count > 1
-    is_quick = ROUND_COMMITS * estimates.commit_seconds < step_seconds
+    is_quick = merges_within_step(latest, step_seconds)
     is_similar = estimates.slowest_step_seconds <= SIMILAR_SPEED * step_seconds
-    return latest.has_job_rhythm and is_shared and latest.steps_until_due == 1 and is_quick and is_similar
+    return is_shared and latest.steps_until_due == 1 and is_quick and is_similar
 
 
 def is_settled(seconds_since_crash: float, step_seconds: float) -> bool:

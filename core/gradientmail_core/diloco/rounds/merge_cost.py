@@ -9,6 +9,7 @@ from gradientmail_core.algorithms import default_codec, job_rhythm
 from gradientmail_core.algorithms.default_codec import (
     EXACT,
     FORMATS,
+    MAX_EXACT_JOB_PARAMETERS,
     MAX_EXACT_PARAMETERS,
     count_bytes,
     find_change_codec,
@@ -144,12 +145,14 @@ class MergeCost:
         """Return the number format for a shared job's deltas: two bits for a large model with the default settings.
 
         The job's next merge soon sends what two bits leave out. In other cases, :meth:`choose_delta_codec` decides,
-        with the same arguments.
+        with the same arguments, but only a tiny model gets more than eight bits.
         """
         is_automatic = self.settings.delta_codec == AUTOMATIC and not self.settings.sync_every
-        if is_automatic and self.settings.feedback_decay is not None and self.parameters > MAX_EXACT_PARAMETERS:
+        may_round = is_automatic and self.settings.feedback_decay is not None
+        if may_round and self.parameters > MAX_EXACT_PARAMETERS:
             return FORMATS[0]
-        return self.choose_delta_codec(wanted, bytes_per_second, prices, timeouts)
+        codec = self.choose_delta_codec(wanted, bytes_per_second, prices, timeouts)
+        return FORMATS[-2] if may_round and codec == EXACT and self.parameters > MAX_EXACT_JOB_PARAMETERS else codec
 
     def find_daily_cost(self, interval_seconds: float, prices: Prices, timeouts: Timeouts) -> float:
         """Return the dollars for each node and day, including heartbeats, if merges are ``interval_seconds`` apart."""

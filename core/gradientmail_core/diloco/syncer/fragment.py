@@ -154,16 +154,17 @@ class Fragment:
 
         # Choose a format, and encode.
         feedback = self.feedback.current
-        # What a node trains alone is committed as it is, so that it trains as it would without the run. But a node
-        # that joins over a slow connection only catches up with the small commits of a shared training.
-        joining_seconds = self.state.count_slow_join_seconds()
-        keep_trained = self._run_view.nodes.is_alone and self.state.is_aggregator and not joining_seconds
+        # What a node trains alone is committed without a change to its model, which trains as it would without the run.
+        # But a node that joins over a slow connection only catches up with the small commits of a shared training.
+        keep_trained = self._run_view.nodes.is_alone and self.state.is_aggregator
+        joining_seconds = 0.0 if snapshot.final else self.state.count_slow_join_seconds()
+        is_unwatched = keep_trained and not joining_seconds
         nodes = max(len(self._run_view.nodes.live_learners()), 2)
         joining_speed = self.state.layout.size / joining_seconds if joining_seconds else math.inf
         pace = Pace(self._host, self._run, nodes, min(self._run_view.slowest_speed, joining_speed))
         wanted_steps = pace.find_wanted_interval(self.state.latest, snapshot.clock)
-        codec = pace.choose_delta_codec(wanted_steps * snapshot.step_seconds, is_alone=keep_trained)
-        if self._run.settings.error_feedback is None and (codec == EXACT or keep_trained):
+        codec = pace.choose_delta_codec(wanted_steps * snapshot.step_seconds, is_alone=is_unwatched)
+        if self._run.settings.error_feedback is None and (codec == EXACT or is_unwatched):
             feedback = None
             self.feedback.reset()
         encoded = await self.state.repeat_after_faults(partial(self._encode, snapshot, feedback, keep_trained, codec))

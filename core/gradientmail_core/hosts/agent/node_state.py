@@ -87,8 +87,8 @@ class NodeState:
 
     @property
     def only_catches_up(self) -> bool:
-        """Whether the script, once another machine has the result, only downloads merges that nobody needs there."""
-        return self.is_spare and self.is_job_open and not self.has_task
+        """Whether the script, once another machine has the result, only works on a job that is over."""
+        return self.is_job_open and not self.has_task
 
     @property
     def was_signalled(self) -> bool:

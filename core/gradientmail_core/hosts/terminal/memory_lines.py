@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from gradientmail_core.hosts.agent.node_state import NodeState
-from gradientmail_core.plugin.memory_shortage import FAILED_ALLOCATION
+from gradientmail_core.script_hosts.reports import FAILED_ALLOCATION
 from gradientmail_core.utils.arithmetic import ceil_div
 
 _OTHER_MACHINE: Final = "add a host with more memory, with --on in a second terminal"

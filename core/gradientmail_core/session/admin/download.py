@@ -30,9 +30,9 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, ModelFiles, model_files_key, parse_model_files
 from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.protocol.saved_state import SavedState
-from gradientmail_core.session.runtime.algorithm_dispatch import download_parameters
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
+from gradientmail_core.session.runtime.nodes import download_parameters
 from gradientmail_core.session.runtime.signed_objects import protect_mailbox
 from gradientmail_core.session.trainings.stage import StoredStage
 from gradientmail_core.session.trainings.stored_trainings import StoredTrainings

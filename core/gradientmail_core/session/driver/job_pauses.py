@@ -32,12 +32,12 @@ class JobPauses:
         self._affordable_at = 0.0
         """From this time on, publishing again stays within ``PUBLISHING_SHARE``."""
         self.is_between_steps = False
-        """Whether the optimizer's step is over. Before that, a merge would spoil the backward pass."""
+        """Whether a step beside other nodes is over. Within a step, a merge would spoil the backward pass."""
 
     def note_step(self) -> None:
         """Record that the optimizer has made a step, and mark the model's values, so that later changes are noticed."""
-        self.is_between_steps = True
-        if self._note_values is not None:
+        self.is_between_steps = self._node.run_view.nodes.has_met_others
+        if self.is_between_steps and self._note_values is not None:
             self._note_values()
 
     def begin(self) -> None:

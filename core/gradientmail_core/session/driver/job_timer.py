@@ -176,7 +176,8 @@ class JobTimer:
         self._trained_before = 0
         """About how many steps were trained by then, including the unmerged ones."""
         self._step_seconds: dict[str, float] = {}
-        """The last known step time of each node."""
+        """The last known step time of each other node."""
+        self._engine_seconds = 0.0
         self._own_seconds: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
         """The durations of this node's recent steps."""
         self._followed_seconds = 0.0
@@ -240,21 +241,22 @@ class JobTimer:
         yield
         self._statistics.stall_seconds += time.monotonic() - started_at
 
-    async def read_background_clock(self) -> float:
-        """Return the seconds for which the engine and compute threads have worked. Run it on the engine thread."""
+    def read_background_clock(self) -> float:
+        """Return the seconds for which the compute thread has worked, and the engine thread until its last note."""
         clock = self._host.clock
-        return time.thread_time() + (clock.busy_seconds if isinstance(clock, SystemClock) else 0.0)
+        return self._engine_seconds + (clock.busy_seconds if isinstance(clock, SystemClock) else 0.0)
 
     @property
     def is_over(self) -> bool:
         """Whether the job is complete, or early stopping has ended it."""
         return self._share.is_complete or self._share.stop_step is not None
 
-    def note_speeds(self) -> None:
-        """Remember each node's step time for the verdict. At the job's end, its assignment no longer lists them."""
-        capacity = self._pace.claims.find_capacity()
-        holders = (capacity.own, *capacity.others)
-        self._step_seconds.update((holder.node, holder.step_seconds) for holder in holders if holder.step_seconds > 0)
+    def note_engine(self) -> None:
+        """On the engine thread, note its time of work, and the other nodes' step times. A finished job lacks these."""
+        self._engine_seconds = time.thread_time()
+        if not self._pace.claims.is_alone:
+            others = self._pace.claims.find_capacity().others
+            self._step_seconds.update((other.node, other.step_seconds) for other in others if other.step_seconds > 0)
 
     async def agree_on_verdict(self) -> None:
         """Agree with the other nodes on how much faster the job ran than on one machine, for the final summary.
@@ -274,8 +276,7 @@ class JobTimer:
 
         # Compare the time since this node opened the job with what the fastest machine would have needed alone.
         own_step_seconds = median(self._own_seconds)
-        other_step_seconds = [seconds for node, seconds in self._step_seconds.items() if node != host.node]
-        fastest_ratio = min([own_step_seconds, *other_step_seconds]) / own_step_seconds
+        fastest_ratio = min([own_step_seconds, *self._step_seconds.values()]) / own_step_seconds
         # Steps that others had trained before this node came, and merged later, took none of the time measured here.
         timed_steps = min(max(len(share.done) - self._trained_before, share.trained), finished)
         alone_seconds = summary.alone_seconds * timed_steps / max(finished, 1)

@@ -163,7 +163,8 @@ class SessionJob:
                 "Call split() once, before the loop over the epochs: loader = session.split(loader, epochs=3).",
             )
         self._run(self.share.open(job, earlier, position, intervals))
-        self.timer.start(self._run(self.timer.read_background_clock()))
+        self.call(self.timer.note_engine)
+        self.timer.start(self.timer.read_background_clock())
 
     def expect_reading(self, depth: int, block_steps: int) -> None:
         """Fit the node's claims to a loader that prefetches ``depth`` steps, and trains ``block_steps`` in a row."""
@@ -276,10 +277,15 @@ class SessionJob:
         if TERMINATION.is_requested:
             self._wait_for_news()  # leaves the run
         position = self.share.position
-        work = self.rest_until(self.share.next_work, self.share.rest)
+        work = self.rest_until(self._find_next_work, self.share.rest)
         if self._followed_from is None and self.share.position > position:
             self._followed_from = self.timer.read_busy_clock()
         return work
+
+    async def _find_next_work(self) -> Work:
+        """Choose the node's next work. In an ordinary step, this is the only call of the engine thread."""
+        self.timer.note_engine()
+        return await self.share.next_work()
 
     def rest_until(self, find_work: Callable[[], Coroutine[object, None, Work]], rest: Callable[[], bool]) -> Work:
         """Block until ``find_work`` returns something else than ``REST``, and return that. Long waits are reported.
@@ -314,7 +320,7 @@ class SessionJob:
         since = self._followed_from
         self._followed_from = None
         self._followed_seconds = 0.0 if since is None else self.timer.read_busy_clock() - since
-        step = self.wait_for(self.share.begin_step())
+        step = self.share.begin_step()
         self._overflows.begin_step(step.number)
         self.timer.times.time_copies(self.share.prepare_step)
         self.pauses.is_between_steps = False
@@ -347,14 +353,8 @@ class SessionJob:
         if self._claims.blocks.size == 1 and self._overflows.should_repeat():
             self._worker.repeat_step()
         seconds = self.timer.measure_step()
-
-        async def finish() -> float:
-            """End the step on the engine thread, and return how long the background threads have worked so far."""
-            await self.share.finish_step(seconds)
-            self.timer.note_speeds()
-            return await self.timer.read_background_clock()
-
-        self.timer.add_step(seconds, self._followed_seconds, self._run(finish()))
+        self.share.finish_step(seconds)
+        self.timer.add_step(seconds, self._followed_seconds, self.timer.read_background_clock())
         if self.share.should_publish:
             self._waiting.update_model(self._learner.publish_trained)
 

@@ -10,6 +10,7 @@ Special cases (Hooks):
 * Of a tracker other than MLflow and W&B, a run that several machines write to gets equal values several times.
 """
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -26,6 +27,8 @@ END: Final = "end"
 """The label of a job's last entry, which has its totals. The node that gets it for a tracker writes the summary."""
 COUNTS_PER_JOB: Final = 1000
 """A longer job counts several steps together, so that a late node has little to read."""
+LONE_SECONDS: Final = 0.1
+"""A call of the engine thread takes a thousandth of this, and would show in quicker steps."""
 
 
 class News(NamedTuple):
@@ -63,6 +66,7 @@ class SharedLog(ABC):
         self._news: News | None = None
         self._has_named_trackers = False
         self._has_shared = False
+        self._asked_at = 0.0
         self._steps = 0
         self._position = 0
         self._logs: list[NodeLog] = []
@@ -167,7 +171,7 @@ class SharedLog(ABC):
         """Between two steps, pass on the trainer's logs up to ``position``, and give it the job's new entries."""
         self._position = position
         self._name_trackers()
-        self._show(self._ask(until=position))
+        self._show(self._ask(until=position, may_wait=True))
 
     def hurry(self) -> None:
         """After the node's last step, report its counts now, so that the others have them when the job ends."""
@@ -229,10 +233,11 @@ class SharedLog(ABC):
         self._logs = []
         self._counts = []
 
-    def _ask(self, until: int) -> list[Entry]:
+    def _ask(self, until: int, *, may_wait: bool = False) -> list[Entry]:
         """Pass on the new logs and counts, and return the new entries up to the position ``until``.
 
-        Unless that is negative, rank 0 also writes to its trackers.
+        Unless that is negative, rank 0 also writes to its trackers. With ``may_wait``, a node that is alone and has
+        no new logs keeps its counts for ``LONE_SECONDS``.
         """
         if self._on_leader is None:
             return []
@@ -246,13 +251,20 @@ class SharedLog(ABC):
             )
             return news, log.take_unwritten() if until >= 0 else {}
 
-        def ask(leader: SessionJob) -> News:
+        def ask(leader: SessionJob) -> News | None:
+            now = time.monotonic()
+            if may_wait and now < self._asked_at + LONE_SECONDS and not self._logs and leader.evaluations.is_alone:
+                return None
+            self._asked_at = now
             news, unwritten = leader.call(lambda: find_news(leader))
             for tracker, entries in unwritten.items():
                 self.write(tracker, entries)
             return news
 
-        news = News(*self._on_leader(ask))  # other processes get lists
+        answer = self._on_leader(ask)
+        if answer is None:
+            return []
+        news = News(*answer)  # other processes get lists
         self._news = news._replace(entries=())
         self._has_shared |= not news.is_alone or news.closed_by_others >= 0
         self._logs = []

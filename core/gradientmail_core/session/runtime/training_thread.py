@@ -60,13 +60,13 @@ class Waiting:
         with TERMINATION.interruptible_wait():
             return self.loop.run(work)
 
-    def wait_for_news(self, learner: LearnerInterface) -> bool:
-        """Wait a moment for the engine thread, and then write any merges that have arrived into the model.
+    def wait_for_news(self, learner: LearnerInterface, seconds: float = PAUSED.floor) -> bool:
+        """Wait up to ``seconds`` for the engine thread, and then write any merges that have arrived into the model.
 
         Returns True if parameters were written. Raises if the node has failed.
         """
         with TERMINATION.interruptible_wait():
-            self._wakeup.wait(PAUSED.floor)  # merges and failures end this at once; a finished upload does not
+            self._wakeup.wait(seconds)  # merges and failures end this at once; a finished upload does not
         self._wakeup.clear()
         self._raise_failure()
         return self.update_model(learner.align)

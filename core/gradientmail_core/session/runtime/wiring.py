@@ -26,7 +26,7 @@ from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, Retr
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm, adopt_gossip, create_node
+from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm, adopt_gossip
 from gradientmail_core.session.runtime.event_counts import SessionStatistics
 from gradientmail_core.session.runtime.signals.spot_notices import FIRMWARE, read_firmware
 from gradientmail_core.session.runtime.signed_objects import protect_mailbox
@@ -133,6 +133,8 @@ class NodePlan:
 
         ``outer`` is the mailbox of which ``store`` may be a folder. The ``callbacks`` get the node's events.
         """
+        from gradientmail_core.session.runtime.nodes import create_node  # a command that only reads needs no node
+
         meter = MeteredMailbox(store)
         statistics = SessionStatistics(self.node)
         host = make_host(

@@ -3,7 +3,6 @@
 import shlex
 import sys
 from collections.abc import Sequence
-from importlib.metadata import version
 from typing import Final
 
 from cyclopts import App, CycloptsError, Parameter
@@ -16,45 +15,59 @@ INTERRUPTED = 130
 
 OPTIONS: Final = "Options"
 COMMANDS: Final = {
-    "run": "run:share_command",
-    "compare": "compare:compare_command",
-    "init": "init:prepare_training",
-    "status": "status:show_status",
-    "doctor": "doctor:check_store",
-    "selftest": "selftest:check_machine",
-    "export": "export:export_model",
-    "fork": "fork:fork_job",
-    "plan": "plan:plan_run",
-    "gc": "gc:collect_garbage",
-    "clean": "clean:clean_up",
-    "migrate": "migrate:migrate_run",
-    "syncer": "syncer:merge_for_run",
-    "invite": "members:invite_member",
-    "expel": "members:expel_member",
-    "simulate": "simulate:simulate",
+    "run": ("run:share_command", "Share a training among machines, without changing it."),
+    "compare": ("compare:compare_command", "Check on this computer that a training is shared right."),
+    "init": ("init:prepare_training", "Show how to start your training on your machines."),
+    "status": ("status:show_status", "Show a run's progress and machines, and list the trainings."),
+    "doctor": ("doctor:check_store", "Check whether a bucket or directory works for a run."),
+    "selftest": ("selftest:check_machine", "Check whether training works on this machine's device."),
+    "export": ("export:export_model", "Write the merged model to a file."),
+    "fork": ("fork:fork_job", "Start a new run from an earlier model of a job."),
+    "plan": ("plan:plan_run", "Tell how much sooner more machines finish, and what they cost."),
+    "gc": ("gc:collect_garbage", "Delete files that crashed machines left behind."),
+    "clean": ("clean:clean_up", "Remove trainings, or what your runs have left on hosts."),
+    "migrate": ("migrate:migrate_run", "Convert a run of an earlier version."),
+    "syncer": ("syncer:merge_for_run", "Merge for a run on a machine that doesn't train."),
+    "invite": ("members:invite_member", "Let somebody train in your run without its secret."),
+    "expel": ("members:expel_member", "Expel a member that you invited."),
+    "simulate": ("simulate:simulate", "Simulate a run, or test the protocol with random faults."),
 }
-"""Each subcommand's ``module:function`` in this package, in the order of ``--help``."""
+"""Each subcommand's ``module:function`` in this package, and its line in ``--help``, in that list's order.
+
+The line repeats the docstring's first, because importing all commands for it would take a second.
+"""
 BEFORE_COMMAND: Final = {"run": "[URL] [OPTIONS]", "compare": "[OPTIONS]"}
 """The subcommands that end in ``-- COMMAND``, with the part of their usage line before the dashes."""
 
 
-def build_app() -> App:
-    """Build the cyclopts application with all subcommands, without importing their modules."""
+def build_app(*, for_overview: bool = False) -> App:
+    """Build the cyclopts application with all subcommands, without importing their modules.
+
+    Args:
+        for_overview: Whether the subcommands are only listed, with one line each in place of their own help.
+    """
     app = App(
         "gradientmail",
         help="Train one model on several machines, through ssh, a bucket or a shared directory.\n\n"
         "Run `gradientmail COMMAND --help` for the options of a command and an example.",
         help_format="markdown",
         default_parameter=Parameter(negative=(), show_default=lambda value: str(value) if value else None),
-        version=lambda: version("gradientmail-trainers"),
+        version=_find_version,
         suppress_keyboard_interrupt=False,
     )
-    for order, (name, function) in enumerate(COMMANDS.items()):
-        app.command(f"gradientmail_core.tools.cli.{function}", name=name, sort_key=order)
+    for order, (name, (function, summary)) in enumerate(COMMANDS.items()):
+        help_text = summary if for_overview else None
+        app.command(f"gradientmail_core.tools.cli.{function}", name=name, help=help_text, sort_key=order)
     app.register_install_completion_command(help="Install completion for bash, zsh or fish.", group=OPTIONS)
     for name in ("--help", "--version"):
         app[name].group = OPTIONS
     return app
+
+
+def _find_version() -> str:
+    from importlib.metadata import version
+
+    return version("gradientmail-trainers")
 
 
 def run_command(arguments: Sequence[str]) -> int:
@@ -67,10 +80,7 @@ def run_command(arguments: Sequence[str]) -> int:
         CycloptsError: For wrong usage.
         GradientMailError: If the subcommand fails.
     """
-    app = build_app()
-    if not arguments or arguments[0] not in COMMANDS:
-        for name in COMMANDS:
-            _ = app[name]  # imports the command, so that the list of commands can describe it
+    app = build_app(for_overview=not COMMANDS.keys() & arguments)
     if arguments and arguments[0] in BEFORE_COMMAND:
         name = arguments[0]
         app[name].usage = f"Usage: gradientmail {name} {BEFORE_COMMAND[name]} -- COMMAND"

@@ -390,6 +390,7 @@ class SimulatedNode(SimulatedProcess):
             on_tokens_accounted=self._emit,
             count_live_learners=lambda: engine.live_learners,
             request_restore=engine.request_restore,
+            can_postpone=engine.can_postpone,
             now=self.clock.now,
         )
         engine.start(self.learner, commits, lambda failure: None)
@@ -492,7 +493,7 @@ class SimulatedNode(SimulatedProcess):
         self, engine: Node, learner: StridingLearner, share: JobShare, noise: np.random.Generator
     ) -> None:
         """Train this node's next step of the job, report it as done, and make any evaluation that is due after it."""
-        step = await share.begin_step()
+        step = share.begin_step()
         started_at = self.clock.now()
         share.prepare_step()
         # Take further steps in advance, as a prefetching data loader does.
@@ -507,7 +508,7 @@ class SimulatedNode(SimulatedProcess):
 
         share.mark_begun_as_trained()
         await self._count_step(engine, learner)
-        await share.finish_step(seconds)
+        share.finish_step(seconds)
         if share.should_publish:
             learner.publish_trained()
         if self.evaluating is not None:

@@ -23,7 +23,7 @@ from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.run_guard import TRUST_SECONDS, URGENT
-from gradientmail_core.session.runtime.algorithm_dispatch import download_parameters
+from gradientmail_core.session.runtime.nodes import download_parameters
 from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
 from gradientmail_core.tools.sim.node import SimulatedNode
 from gradientmail_core.tools.sim.random_runs import LEASE_SECONDS

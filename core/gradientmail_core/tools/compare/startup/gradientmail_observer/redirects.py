@@ -101,7 +101,9 @@ def _unshare_sessions(session_class: Any) -> None:
         is_ours = str(sys._getframe(1).f_globals.get("__name__")).startswith("gradientmail_")
         needs_run = any(options.get(name) is not None for name in ("ranks", "remote_checkpoint"))
         if cls is session_class and not is_ours and not needs_run:
-            return object.__new__(session_class._for_no_mailbox)
+            from gradientmail_core.session.unshared_session import UnsharedSession
+
+            return object.__new__(UnsharedSession)
         return original_fn(cls, model, **options)
 
     session_class.__new__ = staticmethod(create)
