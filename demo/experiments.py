@@ -14,6 +14,7 @@ from typing import assert_never
 from urllib.parse import urlsplit, urlunsplit
 
 import torch
+from huggingface_hub.constants import HF_HUB_CACHE
 from torch import Tensor
 
 from demo.messages import Ended, Message, Notice, Started, Stepped
@@ -96,8 +97,9 @@ class ExperimentRunner:
         """Put ``gradientmail run --on`` before the same command. Its hosts are stand-ins on this computer."""
         _, *host_names = node_names(self.nodes)
         with self._open_project(f"merged-{seed}") as (processes, hosts):
-            # These hosts needn't install anything. For a real one, --on is enough.
+            # These hosts have the packages and the model already. For a real one, --on is enough.
             local_flags = ["--python", sys.executable, "--host-folder", str(hosts.project.with_name("hosts"))]
+            local_flags += ["--env", f"HF_HUB_CACHE={HF_HUB_CACHE}"]
             run = [*GRADIENTMAIL, "run", mailbox, "--node", EVALUATED_NODE, "--on", ",".join(host_names), *local_flags]
             command = [*run, "--", *self._make_command(seed, "--save")]
             processes.start(EVALUATED_NODE, command, hosts.variables | self.settings.variables())

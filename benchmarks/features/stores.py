@@ -59,7 +59,10 @@ def _open_ssh(folder: Path) -> Iterator[tuple[str, Transfer]]:
 
 @contextlib.contextmanager
 def _open_s3(folder: Path) -> Iterator[tuple[str, Transfer]]:
-    with servers.seaweedfs() as server, mock.patch.dict(os.environ, servers.environment()):
+    with (
+        (servers.seaweedfs if servers.WEED else servers.moto)() as server,
+        mock.patch.dict(os.environ, servers.environment()),
+    ):
         client = servers.client(server.endpoint_url)
 
         def transfer(name: str, body: bytes) -> bytes:

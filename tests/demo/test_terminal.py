@@ -14,7 +14,7 @@ class Tty(io.StringIO):
 def test_file_gets_no_line_for_each_step() -> None:
     out = io.StringIO()
     terminal = Terminal(out)
-    terminal.show_progress({"a": Stepped(5, 1.0, 2.0)}, 10)
+    terminal.show_progress({"a": Stepped(5, 2.0)}, 10)
     terminal.log_event("b is gone")
     assert out.getvalue() == "  00:00  b is gone\n"
 
@@ -24,13 +24,13 @@ def test_file_gets_progress_now_and_then(monkeypatch) -> None:
     terminal = Terminal(out)
     for seconds in range(40):
         monkeypatch.setattr(Terminal, "seconds", seconds)
-        terminal.show_progress({"a": Stepped(seconds, 1.0, 2.0)}, 40)
+        terminal.show_progress({"a": Stepped(seconds, 2.0)}, 40)
     assert [line.split()[2] for line in out.getvalue().splitlines()] == ["15", "30"]
 
 
 def test_terminal_updates_the_progress_line() -> None:
     out = Tty()
-    Terminal(out).show_progress({"a": Stepped(5, 1.0, 2.0, rounds=3)}, 10)
+    Terminal(out).show_progress({"a": Stepped(5, 2.0, rounds=3)}, 10)
     assert out.getvalue().startswith("\r\x1b[2K")
     assert "step 5 of 10   last batch's loss a 2.00   merge 3" in out.getvalue()
 

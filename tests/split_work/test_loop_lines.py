@@ -187,8 +187,8 @@ def test_repeated_validation_costs_no_checkpoint_and_no_patience(tmp_path):
 
 
 def test_loop_sees_what_the_position_jumps_over_at_the_end(tmp_path, monkeypatch):
-    async def lag_until_the_end(share):
-        position = await choose(share)
+    def lag_until_the_end(share):
+        position = choose(share)
         return position if position == 15 else min(position, 6)
 
     choose = JobShare._choose_position

@@ -82,7 +82,7 @@ def make_optimizer(model: Any) -> Any:
 def train_with_trainer(name: str, steps: int, ours: Arguments) -> None:
     from transformers import Trainer, TrainingArguments
 
-    callbacks = []
+    callbacks: list[Any] = []
     if ours:
         from gradientmail_hf import GradientMailCallback, Hosts
 
@@ -132,7 +132,7 @@ def train_with_mlx(name: str, steps: int, ours: Arguments) -> None:
     from mlx_lm.tuner import trainer
 
     width, depth = WIDTHS_AND_DEPTHS[name]
-    model: Any = nn.Sequential(*(nn.Linear(width, width) for _ in range(depth)))  # type: ignore[attr-defined]
+    model: Any = nn.Sequential(*(nn.Linear(width, width) for _ in range(depth)))
 
     def compute_loss(model: Any, batch: Any, lengths: Any) -> tuple[Any, Any]:
         hidden = inputs = mx.sin(batch[:, 1:2] * mx.arange(width))

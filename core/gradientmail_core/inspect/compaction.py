@@ -107,7 +107,7 @@ async def compact_job(
         compactor = _FragmentCompactor(host, VersionSource(host.mailbox, host.clock, manifest, layout), sizes, dry_run)
         await compactor.compact(kept, newest.version, writes_copies=writes_copies)
         # The newest commit's other payloads stay too, such as the outer optimizer's state.
-        sections = newest.records[0].sections
+        sections = newest.records[0].sections if newest.records else ()
         compactor.needed |= {section.key for section in sections if section.name not in PARAMETER_SECTIONS}
         compactors.append(compactor)
     updated = _update_kept_list(kept, run, [compactor.starts for compactor in compactors])

@@ -229,10 +229,9 @@ class OtherHolders:
         self._reported &= {holder.process for holder in before.holders if self.is_stalled(holder)}
         for holder in before.holders:
             steps = holder.steps - merged
-            has_lost = holder.process not in (self._process, *self._reported) and steps - kept.get(
-                holder.process, NO_STEPS
-            )
-            if has_lost and holder not in self.find_working(before):
+            lost = steps - kept.get(holder.process, NO_STEPS)
+            is_known = holder.process in (self._process, *self._reported)
+            if lost and not is_known and holder not in self.find_working(before):
                 self._reported.add(holder.process)
                 self._host.emit(JobStepsFreed(holder.node, len(steps)))
 
@@ -294,10 +293,8 @@ class OtherHolders:
         for holder in self.find_working(assignment):
             waited = now - max(idle_since, self._written_at.get(holder.process, now))
             is_training = holder.node in heartbeats and heartbeats[holder.node].state in TRAINING_STATES
-            is_slow = (is_training or holder.is_resting) and waited > len(
-                holder.steps
-            ) * step_seconds + LAG_MARGIN_SECONDS
-            if is_slow or _is_unused(holder):
+            is_slow = waited > len(holder.steps) * step_seconds + LAG_MARGIN_SECONDS
+            if _is_unused(holder) or (is_slow and (is_training or holder.is_resting)):
                 lagging |= holder.steps
         return lagging
 

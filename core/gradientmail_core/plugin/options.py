@@ -156,12 +156,12 @@ class TrainerOptions:
         self._has_stopped_saving = False
         self.stages = TrainerStages(self.mailbox, self.fixed_name, self._secret)
         if hosts is not None and not self._may_follow_stored_run:  # otherwise their split_work isn't known yet
-            hosts.begin(self.describe_run())
+            hosts.begin(self.describe_run(self.min_nodes))
 
-    def describe_run(self) -> RunOptions:
+    def describe_run(self, min_nodes: int) -> RunOptions:
         """Return what the machines of ``on=`` need to know of the run."""
         lease_timeout = resolve_lease_timeout(self.lease_timeout, os.environ)
-        return RunOptions(self.mailbox, self._secret, lease_timeout, self.min_nodes)
+        return RunOptions(self.mailbox, self._secret, lease_timeout, min_nodes)
 
     @property
     def _may_follow_stored_run(self) -> bool:

@@ -662,7 +662,7 @@ class Training:
     def _start_hosts(self) -> None:
         """Start the machines of ``on=``, unless they are running. Only the node's first process calls this."""
         if (hosts := self._options.run_connection.hosts) is not None:
-            hosts.start(self._options.describe_run()._replace(min_nodes=self.min_nodes))
+            hosts.start(self._options.describe_run(self.min_nodes))
 
     def _join_without_route(self, trainer: TrainerAccess, saved: object) -> None:
         """Join the stage that this process has chosen, without searching the mailbox's trainings for a match.

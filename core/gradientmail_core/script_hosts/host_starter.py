@@ -83,6 +83,8 @@ class HostStarter:
         self.variables: dict[str, str] = {}
         """Settings that the hosts get, because they can't find them out themselves."""
         self._script: ScriptStart | None = None
+        self._launched: dict[str, Any] | None = None
+        """The hosts with which this object has started a launcher."""
         if LAUNCHED in os.environ:
             return
         if os.name == "nt":
@@ -116,7 +118,7 @@ class HostStarter:
             self._pass_to_command()
             return
 
-        is_new = self._launch(self._script, folder, run)
+        self._launch(self._script, folder, run)
         if folder.is_launcher_starting:
             importlib.import_module(EARLIER_LOADS).begin_notes(str(folder.path / LOADS_FILE))
             started_at = time.monotonic()
@@ -125,13 +127,13 @@ class HostStarter:
                 raise ConfigurationError(*(reply or ("The hosts' launcher has failed.", "Its error is printed above.")))
             os.environ[LAUNCHER_SECONDS] = f"{time.monotonic() - started_at:.2f}"
             os.environ[HOSTS] = "1"
-        if not is_new:
-            report(requested_hosts=[self._describe_hosts()])
+        if (hosts := self._describe_hosts()) != self._launched:
+            report(requested_hosts=[hosts])
 
-    def _launch(self, script: ScriptStart, folder: LauncherFolder, run: RunOptions) -> bool:
-        """Start the launcher as a background process unless there is one, and return whether it is new."""
+    def _launch(self, script: ScriptStart, folder: LauncherFolder, run: RunOptions) -> None:
+        """Start the launcher as a background process, unless there is one."""
         if folder.is_launcher_starting or folder.is_alive("launcher"):
-            return False
+            return
         if not script.words:
             raise ConfigurationError(
                 "on= can't repeat the command that has started this script's processes.",
@@ -149,7 +151,8 @@ class HostStarter:
         report(is_stopped=False)  # an earlier training may have been interrupted
 
         script = replace(script, loaded_files=_encode_loaded_files())
-        request = {"script": asdict(script), "hosts": self._describe_hosts(), "min_nodes": run.min_nodes}
+        self._launched = self._describe_hosts()
+        request = {"script": asdict(script), "hosts": self._launched, "min_nodes": run.min_nodes}
         folder.request.write_text(json.dumps(request))
         launcher = subprocess.Popen(
             # With -P, a file of the project can't replace one of the launcher's modules.
@@ -162,7 +165,6 @@ class HostStarter:
         )
         threading.Thread(target=launcher.wait, name="gradientmail-launcher", daemon=True).start()
         folder.expect_reply(launcher.pid)
-        return True
 
     def _pass_to_command(self) -> None:
         """Ask the ``gradientmail run`` around this script to start the hosts, or warn if no launcher is listening."""

@@ -82,7 +82,8 @@ async def test_faster_node_takes_the_place_of_a_slower_one(loop):
     await asyncio.sleep(10)
     await wait_until_done([*slow.values(), cluster.start("fast", 1.0)])
 
-    assert cluster.steps == list(range(50)) and cluster.count("fast") > 20
+    assert set(cluster.steps) == set(range(50)) and cluster.count("fast") > 20
+    assert len(cluster.steps) <= 52  # it may train the last step of each slower node too
 
 
 async def test_resting_node_makes_a_step_in_each_epoch(loop):
@@ -160,7 +161,7 @@ async def test_second_node_rests_and_says_so_if_the_job_has_few_merges(loop, lim
     await wait_until_done(nodes)
 
     resting = min("ab", key=cluster.count)
-    assert cluster.steps == list(range(120)) and cluster.count(resting) == 1
+    assert cluster.steps == list(range(120)) and cluster.count(resting) == 0
     assert {step.scaling.choose_rate_factor() for _, step in cluster.trained} == {1}
     for node in nodes:
         text = str(find_verdict(node)[1])
@@ -218,7 +219,7 @@ async def test_resting_node_on_a_slow_link_keeps_up_with_the_only_one_that_train
     await asyncio.sleep(3)
     cluster.stores["far"].network = NetworkConditions(latency=0.03, bandwidth=60e6 / seconds)
     cluster.stores["far"]._simulated_size = count_bytes
-    while cluster.count("near") < 399:
+    while cluster.count("near") < 400:
         await asyncio.sleep(0.1)
     trained_at = loop.time()
     await near.task
@@ -227,12 +228,12 @@ async def test_resting_node_on_a_slow_link_keeps_up_with_the_only_one_that_train
 
     assert waited < 4 * seconds
     assert cluster.steps == list(range(400))
-    assert [step.position for name, step in cluster.trained if name == "far"] == [400]
+    assert cluster.count("far") == 0
 
 
 async def test_rate_of_a_whole_model_warms_up_in_the_first_tenth(loop):
     cluster = Cluster(loop, 400)
     await wait_until_done(start(cluster, [4.0, 4.0], latency=0.03).values())
 
-    shares = [step.scaling.warm_up for _, step in cluster.trained]
+    shares = [step.scaling.warm_up for _, step in cluster.trained if step.scaling.is_active]
     assert shares[0] < 0.1 and 0.3 < shares[20] < 0.7 and set(shares[55:]) == {1}

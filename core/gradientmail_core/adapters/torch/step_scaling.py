@@ -344,7 +344,7 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
 
 def _is_adam(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     """Return whether the optimizer is a known variant of Adam or AdamW, and the parameter group has ``betas``."""
-    return "betas" in group and _is_adam_class(type(optimizer))
+    return "betas" in group and _is_adam_class(cast(type, type(optimizer)))
 
 
 @cache

@@ -9,6 +9,8 @@ payloads.
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
+import numpy as np
+
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.job_rhythm import estimate_request_seconds
@@ -47,7 +49,6 @@ from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.mapped_files import count_faults
 
 
@@ -321,7 +322,7 @@ class Aggregator:
         if isinstance(result, Rejected):
             size = self._state.layout.size
             names = self._run.settings.outer.state_names()
-            return OuterState(tuple(large_arrays.zeros(size) for _ in names))
+            return OuterState(tuple(np.zeros(size, np.float32) for _ in names))
         return result
 
     async def read_outer_state(self) -> OuterState | Rejected:
@@ -334,7 +335,8 @@ class Aggregator:
         names = self._run.settings.outer.state_names()
         section = latest.section("outer_state")
         residual_section = latest.section("residual")
-        flat: FlatArray | Rejected = large_arrays.zeros(layout.size * len(names))
+        # The zeros are only read, so the system needn't supply their memory.
+        flat: FlatArray | Rejected = np.zeros(layout.size * len(names), np.float32)
         if section is not None and names:
             flat = await self._read_section(section, make_outer_layout(layout, names))
         if isinstance(flat, Rejected):

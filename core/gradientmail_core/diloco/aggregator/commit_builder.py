@@ -106,8 +106,8 @@ def merge_snapshots(
 
     Args:
         parameters: The fragment's parameters at the ``latest`` commit.
-        trained: This node's trained parameters, if its snapshot is the only one. They are then the result. What
-            rounding leaves out is not kept, because the node's model still has it.
+        trained: This node's trained parameters, if its snapshot is the only one. They then become the result.
+            What rounding leaves out is not kept, because the node's model still has it.
         last_step: The step at which training ends, if this node knows it.
     """
     settings = run.settings
@@ -117,9 +117,7 @@ def merge_snapshots(
 
     # Commit this node's own training as it is.
     if trained is not None and change_codec is not None:
-        lone_result = _encode_as_change(
-            layout, change_codec, parameters, large_arrays.copy(trained), outer_state.arrays, None
-        )
+        lone_result = _encode_as_change(layout, change_codec, parameters, trained, outer_state.arrays, None)
         return lone_result and replace(lone_result, is_own_training=True)
     if trained is not None:
         is_exact = settings.commit_codec in (None, AUTOMATIC) and settings.master_dtype == "F32"

@@ -38,7 +38,8 @@ def test_budget_counts_the_machines_own_provider():
 
 def test_job_buys_no_more_bits_with_a_fast_link():
     costs = make_cost(2), make_cost(2, parameters=10**6), make_cost(2, sync_every=50), make_cost(2, delta_codec="INT4")
-    assert [one.choose_job_codec(100.0, 1e9, S3, Timeouts()) for one in costs] == ["INT2", "BF16", "INT8", "INT4"]
+    assert [one.choose_job_codec(100.0, 1e9, S3, Timeouts()) for one in costs] == ["INT2", "INT8", "INT8", "INT4"]
+    assert make_cost(2, parameters=10**5).choose_job_codec(100.0, 1e9, S3, Timeouts()) == "BF16"
 
 
 def test_fixed_interval_has_no_default_budget():
