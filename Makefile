@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long durations test-gpu pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest newest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
+.PHONY: help demo test test-long durations test-gpu pytest check lint format bench bench-kernels bench-finetune simulate soak soak-zero lowest newest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 ROUNDS ?= 10
@@ -48,22 +48,14 @@ format: venv-dev  ## Format the sources and fix what the linter can fix.
 	$(RUN) -m ruff check --fix
 	$(RUN) -m ruff format
 
-bench: bench-kernels bench-step bench-hf bench-lightning  ## Run all benchmarks below.
-
 bench-kernels: venv-dev  ## Measure the merge's arithmetic against a memory copy. Options: JSON=FILE.
 	$(RUN) benchmarks/kernels.py $(json) $(ARGS)
 
-bench-step: venv-dev  ## Measure the time that a session adds to an optimizer step. Options: JSON=FILE.
-	$(RUN) benchmarks/session_step.py $(json)
+bench: venv-dev  ## Time each feature beside its baseline; needs root's rights. Options: ARGS='--help'.
+	$(RUN) -m benchmarks.features $(ARGS)
 
 bench-finetune: venv-dev  ## Measure the time to finish real fine-tunes; continues where it stopped. Options: DATA=FOLDER ARGS='--help'.
 	$(RUN) -m benchmarks.finetune $(if $(DATA),--data '$(DATA)') $(ARGS)
-
-bench-hf: venv-dev  ## Measure the time that the callback adds to a step of the Hugging Face Trainer. Options: JSON=FILE.
-	$(RUN) benchmarks/hf_overhead.py $(json) $(ARGS)
-
-bench-lightning: venv-dev  ## Measure the time that the strategy adds to a training step in Lightning. Options: JSON=FILE.
-	$(RUN) benchmarks/lightning_overhead.py $(json)
 
 simulate: venv-dev  ## Simulate random runs with faults and check the protocol's invariants. Options: SEEDS=1000 JSON=FILE.
 	$(RUN) -m gradientmail_core.tools.sim --seeds $(or $(SEEDS),1000) $(json) $(ARGS)

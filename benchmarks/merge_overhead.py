@@ -52,7 +52,7 @@ def measure(dtype: torch.dtype, millions: int, rounds: int) -> dict[str, float]:
     parameters = [parameter.detach() for parameter in module.parameters()]
     copies = [torch.zeros_like(parameter) for parameter in parameters]
     (layout,) = ByBytes().layouts(model.schema, 1)
-    commits = [large_arrays.zeros(layout.size) for _ in range(2)]
+    commits = [large_arrays.copy(np.zeros(layout.size, np.float32)) for _ in range(2)]
     aligner = Aligner(model, layout, commits[0], AlignmentPolicy(Carry()))
     memory = large_arrays.ArrayPool(in_files=False)
 

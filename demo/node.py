@@ -11,7 +11,7 @@ import logging
 import sys
 import time
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Final
 
@@ -58,7 +58,6 @@ def train(settings: Settings, options: NodeOptions) -> None:
         accelerator="cpu",
         devices=1,
         gradient_clip_val=1.0,
-        log_every_n_steps=1,
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
@@ -112,7 +111,7 @@ class ProgressReporter(Callback):
         """Report the job's step, which also counts the steps of the other nodes."""
         before = self._step
         self._step = trainer.global_step
-        print_message(self._make_step_message(trainer.callback_metrics))
+        print_message(self._make_step_message(trainer))
         every = self._copy_every
         has_passed_multiple = before // every < self._step // every  # the job's step can jump
         if has_passed_multiple and self._step + every <= trainer.max_steps:
@@ -127,10 +126,12 @@ class ProgressReporter(Callback):
         parameters = {name: weight.detach().clone() for name, weight in self._model.trained.items()}
         self.copies.append((step, time.time(), parameters))
 
-    def _make_step_message(self, metrics: Mapping[str, Tensor]) -> Stepped:
+    def _make_step_message(self, trainer: Trainer) -> Stepped:
+        session = getattr(trainer.strategy, "session", None)
+        metrics = session.metrics() if session else {}
         names = ("round", "requests", "bytes_up", "bytes_down")
-        rounds, requests, up, down = (int(metrics.get(f"gradientmail/{name}", 0)) for name in names)
-        return Stepped(self._step, float(metrics["loss"]), rounds, requests, up + down)
+        rounds, requests, up, down = (int(metrics.get(name, 0)) for name in names)
+        return Stepped(self._step, float(trainer.callback_metrics["loss"]), rounds, requests, up + down)
 
 
 class LogForwarder(logging.Handler):

@@ -9,7 +9,7 @@ import torch
 from demo.model import LanguageModel, next_token_loss
 from demo.settings import Settings
 
-TRAINING_SECONDS: Final = 135.0
+TRAINING_SECONDS: Final = 148.0
 """The time of one node's steps. Imports then weigh little, and the whole demo takes under five minutes."""
 TIMED_STEPS: Final = 7
 ROUNDING: Final = 20

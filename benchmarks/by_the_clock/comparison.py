@@ -51,11 +51,15 @@ class Comparison:
 
 
 def list_comparisons(rows: Rows) -> list[Comparison]:
-    """Return a comparison for each workload, fleet and link on which one machine and another method were timed."""
+    """Return a comparison for each workload, fleet and link on which one machine and another method were timed.
+
+    Times from another processor than that of the one machine are left out.
+    """
     comparisons = []
     for workload, fleet, link in product(WORKLOADS, FLEETS, LINKS):
         alone = rows.get(Trial("time", workload, "alone"))
         trials = [trial for name in METHODS if (trial := Trial("time", workload, name, fleet, link)) in rows]
+        trials = [trial for trial in trials if alone and rows[trial].processor == alone.processor]
         if alone is None or not trials:
             continue
         entries = []

@@ -1,7 +1,6 @@
 """Starts a method's commands on the machines of a network, and times them."""
 
 import contextlib
-import json
 import os
 import shutil
 import subprocess
@@ -90,7 +89,7 @@ class Fleet:
                 time.sleep(POLL_SECONDS)
             ended_at = time.time()
         paths = [home / TIMELINE for home in self._homes]
-        timelines = [json.loads(path.read_text()) if path.exists() else [] for path in paths]
+        timelines = [[*map(float, path.read_text().split())] if path.exists() else [] for path in paths]
         return Start(started_at, ended_at, timelines, self.network.count_sent_bytes() - sent_before)
 
     def _forget_last_job(self) -> None:

@@ -30,6 +30,7 @@ class Workload:
 WORKLOADS: Final[Mapping[str, Workload]] = {
     "lora-long": Workload("7B LoRA, 120 steps of 5 s", "lora", 32, 39_976_960, 120, 5.0),
     "lora-short": Workload("7B LoRA, 300 steps of 1 s", "lora", 32, 39_976_960, 300, 1.0),
+    "lora-longest": Workload("7B LoRA, 480 steps of 5 s", "lora", 32, 39_976_960, 480, 5.0),
     "whole": Workload("Whole 125M model, 600 steps of 1 s", "whole", 12, 125_237_760, 600, 1.0),
 }
 FLEETS: Final[Mapping[str, tuple[float, ...]]] = {"two": (1.0, 1.0), "unequal": (1.0, 0.5), "four": (1.0,) * 4}
@@ -111,7 +112,7 @@ def make_settings(trial: Trial, *, is_whole: bool = False, is_quick: bool = Fals
     """Return the script's settings for a trial.
 
     Args:
-        is_whole: Whether a peer is timed on all steps, instead of on enough of them to know its steady step.
+        is_whole: Whether other methods are timed on all steps, instead of on enough to know their steady step.
         is_quick: Whether to shrink the job until it only shows that the method runs.
     """
     workload = WORKLOADS[trial.workload]
@@ -123,7 +124,7 @@ def make_settings(trial: Trial, *, is_whole: bool = False, is_quick: bool = Fals
     )
     if is_quick:
         return shrink(settings)
-    if is_real or is_whole or not method.is_peer:
+    if is_real or is_whole or method.kind == "ours":
         return settings
     steady = max(STEADY_STEPS, STEADY_SECONDS / predict_step_seconds(trial))
     steps = count_unsteady_steps(trial) + _round_up(steady, method.cycle)

@@ -28,6 +28,8 @@ def wait_for_quiet(max_load: float, samples: int) -> float:
 
 
 def describe_processor() -> str:
-    lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-    names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
-    return f"{next(names, platform.machine())}, {os.cpu_count()} cores"
+    """Return the processor's name, with its family and model. A virtual machine gives many of them one name."""
+    lines = (line.partition(":") for line in Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines())
+    facts = {key.strip(): value.strip() for key, _, value in lines}
+    kind = "".join(f", {key} {facts[key]}" for key in ("cpu family", "model") if key in facts)
+    return f"{facts.get('model name', platform.machine())}{kind}, {os.cpu_count()} cores"

@@ -22,8 +22,9 @@ def draw(rows: Rows, fleet: str, path: Path = PICTURE) -> None:
     comparisons = [comparison for comparison in list_comparisons(rows) if comparison.fleet == fleet]
     links = sorted({comparison.link for comparison in comparisons})
     figure = Figure(figsize=(10.5, 1.2 + 0.6 * len(links)), layout="constrained")
-    panels = figure.subplots(1, len(WORKLOADS), sharex=True, sharey=True)
-    for axes, (name, workload) in zip(panels, WORKLOADS.items(), strict=True):
+    workloads = {comparison.workload: WORKLOADS[comparison.workload] for comparison in comparisons}
+    (panels,) = figure.subplots(1, len(workloads), sharex=True, sharey=True, squeeze=False)
+    for axes, (name, workload) in zip(panels, workloads.items(), strict=True):
         for comparison in (comparison for comparison in comparisons if comparison.workload == name):
             middle = links.index(comparison.link)
             for entry, side, color in ((comparison.ours, -0.5, BLUE), (comparison.best_peer, 0.5, GREY)):

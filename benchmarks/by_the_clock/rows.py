@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from benchmarks.by_the_clock.grid import Trial, count_unsteady_steps
-from benchmarks.by_the_clock.script.methods import METHODS
 
 ROWS: Final = Path(__file__).with_name("rows.jsonl")
 
@@ -55,13 +54,13 @@ Rows: TypeAlias = Mapping[Trial, Result]
 
 
 def summarize(trial: Trial, timelines: Sequence[Sequence[float]], started_at: float, ended_at: float) -> Result:
-    """Return the times of a trial. If a peer has run only some of the steps, its steady ones stand for the others.
+    """Return the times of a trial. If only some of its steps have run, the steady ones stand for the others.
 
     Args:
         timelines: For each machine, the time at which its first step began, and those at which its steps ended.
     """
     added = 0.0
-    if METHODS[trial.method].is_peer and trial.measure == "time":
+    if trial.method != "ours" and trial.measure == "time":
         marks = timelines[0]
         steady = marks[count_unsteady_steps(trial) :]
         added = (trial.steps - len(marks[1:])) * (steady[-1] - steady[0]) / len(steady[1:])

@@ -36,12 +36,12 @@ def test_peers_train_each_sample_once_and_finish_together(speeds):
     assert all(len(part[-1]) == max(map(len, part)) == MICRO_BATCH for part in parts)
 
 
-def test_only_peers_are_shortened_and_to_whole_periods():
+def test_only_other_methods_are_shortened_and_to_whole_periods():
     for trial in list_trials():
         steps = make_settings(trial).steps
         assert make_settings(trial, is_whole=True).steps == trial.steps
         assert steps % METHODS[trial.method].cycle == 0
-        if trial.measure == "time" and METHODS[trial.method].is_peer:
+        if trial.measure == "time" and trial.method != "ours":
             assert count_unsteady_steps(trial) < steps <= trial.steps
         else:
             assert steps == trial.steps
@@ -148,6 +148,13 @@ def test_model_that_one_machine_trained_vouches_for_no_shared_run(steps, loss, i
     rows[trial.loss_trial] = replace(rows[trial.loss_trial], machine_steps=steps)
     (comparison,) = list_comparisons(rows)
     assert comparison.ours.is_as_good is is_as_good
+
+
+def test_times_of_different_processors_are_not_compared():
+    rows = make_rows(ours=(300, 1.0), fp16=(400, 1.0))
+    peer = Trial("time", "whole", "fp16", "two", 100)
+    (comparison,) = list_comparisons(rows | {peer: replace(rows[peer], processor="another")})
+    assert [entry.method.name for entry in comparison.entries] == ["ours"]
 
 
 def test_report_shows_lost_rows_and_marks_its_figures():

@@ -19,7 +19,7 @@ REAL_JOB: Final = "job.pt"
 RESULT: Final = "model.pt"
 # Files in a machine's home.
 SPEED: Final = "speed"
-TIMELINE: Final = "timeline.json"
+TIMELINE: Final = "timeline.txt"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,6 @@
 """The training script of every method. It reads its settings from the project, and its speed from the home folder."""
 
 import contextlib
-import json
 import os
 import time
 from collections.abc import Iterable
@@ -25,22 +24,28 @@ def accumulate(module: torch.nn.Module, step: int, micro_batches: list[range], f
             (factor * module(step, samples)).backward()
 
 
-def train_whole_steps(job: Job, settings: Settings, marks: list[float]) -> None:
-    """Train alone, or with GradientMail's defaults. ``marks`` gets the first step's start, and each step's end."""
+def mark_time() -> None:
+    """Note the first step's start, or a step's end. It is written at once, because a host's script may be stopped."""
+    with (Path.home() / TIMELINE).open("a") as timeline:
+        print(time.time(), file=timeline)
+
+
+def train_whole_steps(job: Job, settings: Settings) -> None:
+    """Train alone, or with GradientMail's defaults."""
     steps: Iterable[int] = range(settings.steps)
     if settings.method == "ours":
         from gradientmail_core import Session
 
         steps = Session(job.model, split_work=True, min_nodes=settings.min_nodes).attach(job.optimizer).split(steps)
-    for step in steps:
-        if not marks:
-            marks.append(time.time())
+    for count, step in enumerate(steps):
+        if not count:
+            mark_time()
         accumulate(job, step, list_micro_batches([1.0], 0))
         job.update()
-        marks.append(time.time())
+        mark_time()
 
 
-def train_divided_steps(job: Job, settings: Settings, machine: int, marks: list[float]) -> None:
+def train_divided_steps(job: Job, settings: Settings, machine: int) -> None:
     """Train a part of each step with a peer, so that batch, steps and learning rate stay those of one machine."""
     from benchmarks.by_the_clock.script.pytorch_peers import make_averager, wrap_in_ddp
 
@@ -61,13 +66,13 @@ def train_divided_steps(job: Job, settings: Settings, machine: int, marks: list[
             else:
                 module = wrap_in_ddp(job, settings)
                 factor = len(settings.speeds)  # DDP divides by this, and unequal parts keep their weights
-        marks.append(time.time())
+        mark_time()
         for step in range(settings.steps):
             accumulate(module, step, micro_batches, factor)
             job.update()
             if average and (step + 1) % method.period == 0:
                 average()
-            marks.append(time.time())
+            mark_time()
 
 
 def load_job(settings: Settings, speed: float) -> Job:
@@ -83,15 +88,13 @@ def load_job(settings: Settings, speed: float) -> Job:
 def main() -> None:
     settings = Settings.read(Path())
     job = load_job(settings, float((Path.home() / SPEED).read_text()))
-    marks: list[float] = []
     machine = 0  # under GradientMail, an unchanged script saves on every machine
     is_peer = METHODS[settings.method].is_peer
     if is_peer:
         machine = int(os.environ["MACHINE"])
-        train_divided_steps(job, settings, machine, marks)
+        train_divided_steps(job, settings, machine)
     else:
-        train_whole_steps(job, settings, marks)
-    (Path.home() / TIMELINE).write_text(json.dumps(marks))
+        train_whole_steps(job, settings)
     if machine == 0:
         torch.save({name: parameter.detach() for name, parameter in job.trained.items()}, RESULT)
     if is_peer:

@@ -360,13 +360,6 @@ def forget_unused() -> None:
     _shared_pool.forget_unused()
 
 
-def zeros(size: int) -> NDArray[np.float32]:
-    """Return an fp32 array of zeros from the process's own pool."""
-    array = empty(size)
-    array.fill(0)
-    return array
-
-
 def copy(values: NDArray[np.float32]) -> NDArray[np.float32]:
     """Return a copy of the flat fp32 array ``values``, in memory from the process's own pool."""
     array = empty(values.size)

@@ -327,6 +327,23 @@ def test_end_waits_for_a_spare_host_only_if_it_has_a_task(lab, user, has_task):
     assert (host.home / "done").exists() and not lab.find_leftovers()
 
 
+HANGING_HOST = """
+    if session.node.startswith("gpu"):
+        time.sleep(600)
+    for sample in"""
+
+
+def test_end_does_not_wait_for_a_host_that_has_joined_and_never_trains(lab, user):
+    lab.add("gpu")
+    user.write("train.py", (user.project / "train.py").read_text().replace("\n    for sample in", HANGING_HOST))
+    user.hold()
+    command = user.run("--on", "gpu", *PYTHON, *TRAIN)
+    command.wait_for("gpu: has joined", "trained 2")
+    user.let_go(None)
+
+    assert "All 100 steps are merged" in command.finish() and not lab.find_leftovers()
+
+
 def test_host_that_was_left_out_is_named_at_the_end(lab, user):
     lab.add("gpu")
     user.hold()

@@ -52,6 +52,29 @@ def test_trainings_of_a_script_share_its_hosts(lab, user):
     assert not {"old.ckpt", "runs"} & {*os.listdir(user.find_copy("gpu"))}
 
 
+ONLY_CONSTRUCTS = """
+import os, sys, time
+from gradientmail_core import Hosts
+from gradientmail_hf import GradientMailCallback
+
+GradientMailCallback(on=Hosts("gpu", python=sys.argv[1]))
+while os.path.exists("wait"):
+    time.sleep(0.05)
+"""
+
+
+def test_hosts_start_while_the_script_still_loads(lab, user):
+    lab.add("gpu")
+    user.write("train.py", ONLY_CONSTRUCTS)
+    user.write("wait", "")
+    script = user.start("python", "train.py", sys.prefix)
+    script.wait_for("gpu: starts the script")
+    (user.project / "wait").unlink()
+
+    script.finish()
+    assert not lab.find_leftovers()
+
+
 @pytest.mark.parametrize("end", ["ctrl-c", "kill", "kill the group", "exception"])
 def test_end_of_the_script_frees_the_hosts_and_a_restart_continues(lab, user, end):
     host = lab.add("gpu")

@@ -237,3 +237,17 @@ async def test_rate_of_a_whole_model_warms_up_in_the_first_tenth(loop):
 
     shares = [step.scaling.warm_up for _, step in cluster.trained if step.scaling.is_active]
     assert shares[0] < 0.1 and 0.3 < shares[20] < 0.7 and set(shares[55:]) == {1}
+
+
+@pytest.mark.parametrize("slowness", [10, 100])
+async def test_much_slower_node_does_not_delay_the_end(loop, slowness):
+    cluster = Cluster(loop, 60)
+    fast = cluster.start("fast", rest_seconds=0.5)
+    await asyncio.sleep(2)
+    slow = cluster.start("slow", slowness, rest_seconds=0.5)
+    await fast.task
+    seconds = loop.time() - fast.started_at
+    await slow.kill()
+
+    assert set(cluster.steps) == set(range(60))
+    assert seconds <= 1.03 * 60 + 2

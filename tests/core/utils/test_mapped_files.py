@@ -65,7 +65,7 @@ def test_threads_survive_and_later_arrays_avoid_the_disk(
 
 
 def test_work_that_cannot_be_repeated_raises(fail_disk: Callable[[], None]) -> None:
-    array = large_arrays.zeros(10)
+    array = large_arrays.empty(10)
 
     @large_arrays.raising_on_disk_failure(array)
     def read() -> None:

@@ -75,6 +75,7 @@ class Loads:
         self.prepared: set[Path] = set()
         self.prepared_by_subject: dict[str, Path] = {}
         self.is_training = path is None  # no notes will come
+        self._training_since = 0.0
         self._path = path
         self._offset = 0
 
@@ -96,12 +97,15 @@ class Loads:
         use = self.uses.get(repository)
         if use is None:
             return self.is_training
-        is_quiet = use.open_calls <= 0 and abs(now - use.last_call_at) >= QUIET_SECONDS
+        has_loaded = use.last_call_at < self._training_since or abs(now - use.last_call_at) >= QUIET_SECONDS
+        is_quiet = use.open_calls <= 0 and has_loaded
         return use.is_offline or (is_quiet and (self.is_training or subject in use.subjects))
 
     def _add(self, note: dict[str, Any]) -> None:
         """Record one note."""
-        self.is_training |= note.get("is_training", False)
+        if note.get("is_training"):
+            self.is_training = True
+            self._training_since = note["time"]
         if "dataset" in note:
             self.datasets[Path(note["dataset"]).name] = Path(note["dataset"])
         if "prepared" in note and len(Path(note["prepared"]).parents) > 2:

@@ -1,4 +1,5 @@
 import io
+import pkgutil
 import sys
 from importlib.metadata import version
 from pathlib import Path
@@ -22,6 +23,11 @@ def test_help_lists_each_command_in_one_line(capsys: pytest.CaptureFixture[str],
     first = next(number for number, line in enumerate(lines) if "Commands" in line) + 1
     listed = [line.strip("│ ").split(maxsplit=1) for line in lines[first : first + len(cli.COMMANDS)]]
     assert [name for name, _ in listed] == list(cli.COMMANDS) and all(text.endswith(".") for _, text in listed)
+
+
+@pytest.mark.parametrize(("function", "summary"), cli.COMMANDS.values())
+def test_overview_repeats_each_commands_first_line(function, summary):
+    assert pkgutil.resolve_name(f"gradientmail_core.tools.cli.{function}").__doc__.splitlines()[0] == summary
 
 
 @pytest.mark.parametrize("name", cli.COMMANDS)

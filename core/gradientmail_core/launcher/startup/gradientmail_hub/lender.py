@@ -13,7 +13,7 @@ from typing import Any
 from . import LENDER, LENT_LIST, relay
 from .calls import Call, is_offline
 
-POLL_SECONDS = 0.5
+POLL_SECONDS = 0.1
 PATIENCE = 60.0
 """A host that reaches the mailbox by itself waits this long for the user's computer, which may sleep until the end."""
 PROBE_SECONDS = 10.0
