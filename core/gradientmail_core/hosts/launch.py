@@ -63,6 +63,8 @@ POLL_SECONDS: Final = 0.04
 """A pass of the main loop only reads attributes, and the start and the end each wait for several."""
 CATCH_UP_SECONDS: Final = 1.0
 """A host that has kept pace with this computer leaves the job within this time after it."""
+LAGGING_SHARE: Final = 0.2
+"""A host that has trained less than this share of this computer's steps hasn't kept pace."""
 REBOOT_SECONDS: Final = 900.0
 """The time that a host gets to come back if the job depends on it. A server with GPUs can take ten minutes to boot."""
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -485,7 +487,8 @@ class Launch:
         running = [state for state in host.states if state.is_running]
         if not all(state.only_catches_up for state in running):
             return False
-        is_late = waited > CATCH_UP_SECONDS or not any(state.steps for state in running)
+        local_steps = sum(state.steps for state in self._local.states)
+        is_late = waited > CATCH_UP_SECONDS or sum(state.steps for state in running) <= LAGGING_SHARE * local_steps
         return all(state.is_spare for state in running) or (is_late and self._settings.min_nodes == 1)
 
     def _list_running_hosts(self) -> list[Host]:

@@ -122,6 +122,8 @@ class OtherHolders:
         self._process: Process = self._host.node, self._host.incarnation
         self._connected_at = self._host.clock.now()
         """Since when this node has listed the heartbeats without a long break."""
+        self.overtaken: set[str] = set()
+        """The working nodes whose last steps this one has taken."""
         self._reported: set[Process] = set()
         """The processes whose loss of steps was reported. A stalled one stays here, so that it is reported once."""
         self._first_seen: dict[Process, float] = {}
@@ -231,7 +233,9 @@ class OtherHolders:
             steps = holder.steps - merged
             lost = steps - kept.get(holder.process, NO_STEPS)
             is_known = holder.process in (self._process, *self._reported)
-            if lost and not is_known and holder not in self.find_working(before):
+            if lost and not is_known and holder in self.find_working(before):
+                self.overtaken.add(holder.node)
+            elif lost and not is_known:
                 self._reported.add(holder.process)
                 self._host.emit(JobStepsFreed(holder.node, len(steps)))
 
@@ -280,8 +284,8 @@ class OtherHolders:
     def find_lagging(self, assignment: Assignment, step_seconds: float, idle_since: float) -> StepSet:
         """Return the steps of working nodes that this one should train itself, once no other step is left.
 
-        These are the steps of unused nodes, and those for which it has waited as long as it would need for them. So the
-        end takes at most twice as long as it has to. Steps that are trained and only travel stay with their node.
+        These are the steps of unused nodes, those that it would clearly finish sooner, and those for which it has
+        waited as long as it would need for them. Steps that are trained and only travel stay with their node.
 
         Args:
             step_seconds: The time of a step on this node.
@@ -291,9 +295,13 @@ class OtherHolders:
         heartbeats = self._run_view.nodes.known.heartbeats
         lagging = NO_STEPS
         for holder in self.find_working(assignment):
-            waited = now - max(idle_since, self._written_at.get(holder.process, now))
+            written_at = self._written_at.get(holder.process, now)
+            own_seconds = len(holder.steps) * step_seconds
+            # This node may have seen that claim a step late.
+            seconds_left = written_at - step_seconds + holder.untrained * holder.step_seconds - now
+            has_waited = now - max(idle_since, written_at) > own_seconds + LAG_MARGIN_SECONDS
+            is_slow = has_waited or (idle_since <= now and seconds_left > own_seconds + step_seconds)
             is_training = holder.node in heartbeats and heartbeats[holder.node].state in TRAINING_STATES
-            is_slow = waited > len(holder.steps) * step_seconds + LAG_MARGIN_SECONDS
             if _is_unused(holder) or (is_slow and (is_training or holder.is_resting)):
                 lagging |= holder.steps
         return lagging

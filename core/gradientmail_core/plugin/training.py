@@ -21,6 +21,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 
+from gradientmail_core.adapters.data.same_samples import probing_once
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import join_names
@@ -110,6 +111,7 @@ class Training:
         """The nodes that trained before this one joined, with their incarnations, or "" where that is unknown."""
         self._end: JobEnd | None = None
 
+    @probing_once()
     def join(
         self,
         trainer: TrainerAccess,

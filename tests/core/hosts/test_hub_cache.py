@@ -155,6 +155,15 @@ def test_host_waits_while_this_computer_downloads(local):
     assert local.ask("files", revision=OLD, name="absent") == {"files": {}}
 
 
+def test_host_need_not_wait_for_further_downloads_once_this_computer_trains(local):
+    repository = put_repository(local.home, "lab/model", {"config.json": b"{}"})
+    now = time.time()
+    local.note(folder=str(repository), opens=1, time=now)
+    local.note(folder=str(repository), opens=-1, subject="config.json", commits={"main": OLD}, time=now)
+    local.note(is_training=True, time=now + 0.001)
+    assert local.ask("files", revision=OLD, name="absent") == {"files": {}}
+
+
 def test_other_repositories_and_the_token_stay_here(local, monkeypatch):
     monkeypatch.setattr(supply, "LATE_SECONDS", 0)
     (local.home / "hub").mkdir(parents=True)

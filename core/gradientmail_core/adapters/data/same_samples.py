@@ -18,6 +18,8 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
@@ -75,6 +77,20 @@ class Probes:
 
     samples: list[Digests]
     random: list[str]
+
+
+_taken: Final = ContextVar[dict[int, tuple[object, Probes]]]("taken")
+"""By a dataset's id, the dataset and its probes."""
+
+
+@contextmanager
+def probing_once() -> Iterator[None]:
+    """Context in which each dataset is probed only once. A join needs the probes twice, and training waits for them."""
+    token = _taken.set({})
+    try:
+        yield
+    finally:
+        _taken.reset(token)
 
 
 def check_samples(
@@ -161,6 +177,13 @@ def take_probes(dataset: Sequence[object]) -> Probes:
     It reads for about ``PROBE_SECONDS``, and stops early if a sample can't be read or is wholly random. All random
     generators stay as they were.
     """
+    taken = _taken.get({})
+    if id(dataset) not in taken:
+        taken[id(dataset)] = dataset, _read_probes(dataset)
+    return taken[id(dataset)][1]
+
+
+def _read_probes(dataset: Sequence[object]) -> Probes:
     samples = list[Digests]()
     random_fields = set[str]()
     deadline = time.monotonic() + PROBE_SECONDS

@@ -131,7 +131,10 @@ class SessionJob:
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
         self.numbers = NumberLog(engine.host, engine.add_background_task)
         nodes = self._nodes
-        self.log = JobLog(engine.host, engine.add_background_task, lambda: {*nodes.live_trainers()} - nodes.silent)
+        overtaken = self._claims.others.overtaken
+        self.log = JobLog(
+            engine.host, engine.add_background_task, lambda: {*nodes.live_trainers()} - nodes.silent - overtaken
+        )
 
         self.on_leave: Callable[[SessionJob, float], None] | None = SessionJob._store_last
         """Called with the seconds that remain, when the node has published its last steps."""

@@ -146,3 +146,13 @@ def test_scores_from_another_gpu_are_accepted_for_the_same_content(content, scor
 def test_same_labels_do_not_excuse_other_images(label):
     with pytest.raises(RunMismatch):
         join(Data(lambda n: (IMAGES[n], label(n))), Data(lambda n: (IMAGES[n if n < 50 else 149 - n], label(n))))
+
+
+def test_dataset_is_read_once_in_a_join_and_anew_in_the_next():
+    dataset = [[1], [2]]
+    with same_samples.probing_once():
+        first = same_samples.take_probes(dataset)
+        assert same_samples.take_probes(dataset) is first
+        assert same_samples.take_probes([[3], [4]]) != first
+    dataset[0] = [5]
+    assert same_samples.take_probes(dataset) != first
