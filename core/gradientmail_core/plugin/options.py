@@ -59,7 +59,7 @@ class TrainerOptions:
     """The arguments that all integrations have. They become attributes of the callback or the strategy.
 
     * ``on``: machines that train too, which you reach with ssh: a name, a list, or :class:`Hosts`. They get this
-      script at once, and share its job.
+      script, and share its job.
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
       (default: ``GRADIENTMAIL_MAILBOX`` in the environment, else with ``on`` the folder ``.gradientmail/run``).
     * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; with False, every node
@@ -155,17 +155,13 @@ class TrainerOptions:
         self._callbacks = given["callbacks"]
         self._has_stopped_saving = False
         self.stages = TrainerStages(self.mailbox, self.fixed_name, self._secret)
-        if hosts is not None and not self._may_follow_stored_run:  # otherwise their split_work isn't known yet
+        if hosts is not None:
             hosts.begin(self.describe_run(self.min_nodes))
 
     def describe_run(self, min_nodes: int) -> RunOptions:
         """Return what the machines of ``on=`` need to know of the run."""
         lease_timeout = resolve_lease_timeout(self.lease_timeout, os.environ)
         return RunOptions(self.mailbox, self._secret, lease_timeout, min_nodes)
-
-    @property
-    def _may_follow_stored_run(self) -> bool:
-        return self._splits_by_default and not is_on_host() and not is_own_mailbox(describe_mailbox(self.mailbox))
 
     @property
     def _secret(self) -> str | os.PathLike[str] | None:
@@ -180,7 +176,7 @@ class TrainerOptions:
         Args:
             on_leader: Calls a function on the node's first process, and returns its result on all processes.
         """
-        if not self._may_follow_stored_run:
+        if not self._splits_by_default or is_on_host() or is_own_mailbox(describe_mailbox(self.mailbox)):
             return
         connection = self.run_connection
         if on_leader(EarlyAgreement(self.mailbox, connection.secret, encrypt=connection.encrypt).has_separate_steps):

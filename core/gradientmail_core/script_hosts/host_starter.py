@@ -2,8 +2,9 @@
 
 Special cases (Hosts):
 
-* With ``on=``, the hosts start when the script creates its callback, strategy or session, and serve all its
-  trainings. They are freed when the script ends, also after Ctrl-C, an exception or ``kill -9``.
+* With ``on=``, the hosts start when the script creates its callback, strategy or session; with ``env`` or a named
+  mailbox, only when the training begins. They serve all its trainings, and are freed when the script ends, also after
+  Ctrl-C, an exception or ``kill -9``.
 * Hosts repeat Lightning's own processes, and on Linux a ``torchrun`` or ``accelerate launch`` around the script. Other
   launchers need ``gradientmail run --on``, and so do ``--no-local`` and ``--each-gpu`` for your own computer.
 * If a script with ``on=`` runs under ``gradientmail run --on``, the command adds to its hosts and options. Only
@@ -32,7 +33,7 @@ from gradientmail_core.script_hosts.launcher_folder import LauncherFolder
 from gradientmail_core.script_hosts.mailbox_choice import describe_mailbox
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.script_hosts.script_start import ScriptStart, describe_start
-from gradientmail_core.utils.launch_environment import HOSTS, LAUNCHED, REPORT, SCRIPT_FOLDER
+from gradientmail_core.utils.launch_environment import HOSTS, LAUNCHED, REPORT, SCRIPT_FOLDER, is_own_mailbox
 from gradientmail_core.utils.launcher_time import LAUNCHER_SECONDS
 from gradientmail_core.utils.loaded_files import LOADED_FILES
 from gradientmail_core.utils.user_text import ENV_PREFIX
@@ -94,7 +95,12 @@ class HostStarter:
             LauncherFolder.create()
 
     def begin(self, run: RunOptions) -> None:
-        """In the script's first process, start a launcher ahead of the training, without waiting for it."""
+        """In the script's first process, start a launcher ahead of the training, without waiting for it.
+
+        That is left to :meth:`start` if the hosts get variables, because the script may still load or change them.
+        """
+        if self.hosts.env or not is_own_mailbox(describe_mailbox(run.mailbox)):  # a bucket's keys are variables too
+            return
         folder = LauncherFolder.find()
         is_first_rank = all(os.environ.get(name, "0") == "0" for name in RANKS)
         is_first = is_first_rank and multiprocessing.parent_process() is None

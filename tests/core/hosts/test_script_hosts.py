@@ -75,6 +75,34 @@ def test_hosts_start_while_the_script_still_loads(lab, user):
     assert not lab.find_leftovers()
 
 
+SETS_VARIABLE_LATE = """
+import json, os, sys, torch
+from transformers import Trainer, TrainingArguments
+from gradientmail_hf import GradientMailCallback, Hosts
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).sum()}
+
+callback = GradientMailCallback(on=Hosts("gpu", python=sys.argv[1], env="LATE"), min_nodes=2)
+if os.path.exists(".env"):
+    os.environ["LATE"] = "loaded"
+os.makedirs("out", exist_ok=True)
+json.dump(os.environ["LATE"], open("out/result.json", "w"))
+args = TrainingArguments("out", max_steps=8, save_strategy="no", use_cpu=True)
+Trainer(Model(1, 1), args, train_dataset=[{"x": [1.0]}] * 64, callbacks=[callback]).train()
+"""
+
+
+def test_host_gets_a_variable_as_it_is_when_the_training_begins(lab, user):
+    lab.add("gpu")
+    user.write("train.py", SETS_VARIABLE_LATE)
+    user.write(".env", "")
+    user.start("python", "train.py", sys.prefix, LATE="default").finish()
+
+    assert user.read_result("gpu") == "loaded"
+
+
 @pytest.mark.parametrize("end", ["ctrl-c", "kill", "kill the group", "exception"])
 def test_end_of_the_script_frees_the_hosts_and_a_restart_continues(lab, user, end):
     host = lab.add("gpu")
