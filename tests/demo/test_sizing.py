@@ -10,7 +10,7 @@ from demo import sizing
 from demo.settings import BUILT_IN_SETTINGS
 
 
-@pytest.mark.parametrize(("step_seconds", "steps"), [(0.25, 540), (0.75, 180), (1000.0, 20)])
+@pytest.mark.parametrize(("step_seconds", "steps"), [(0.25, 600), (0.75, 200), (1000.0, 20)])
 def test_slower_processor_gets_fewer_steps(step_seconds, steps, monkeypatch) -> None:
     monkeypatch.setattr(sizing, "time", SimpleNamespace(monotonic=itertools.count(0.0, step_seconds).__next__))
     settings = replace(BUILT_IN_SETTINGS, width=32, layers=1)

@@ -82,7 +82,7 @@ class JobClaims:
         self._training_since: int | None = None if self.may_rest else 0
         """The number of the assignment since which this node trains; None while it rests."""
         self.is_patient = False
-        """Whether the node waits for the last steps of slower ones, because the user wants these to take part."""
+        """Whether even slow and resting nodes train their last steps, because the user wants all to take part."""
         self.depth = 0
         """How many steps the node's loader draws in advance."""
         self.blocks = Blocks()
@@ -508,9 +508,9 @@ class JobClaims:
     def _find_overdue(self, assignment: Assignment) -> StepSet:
         """Return the steps that this node may take from others: stalled nodes', and at the job's end, lagging ones'."""
         overdue = self.others.find_overdue(assignment)
-        if assignment.free or self.is_resting:
+        if assignment.free or self.is_resting or self.is_patient:
             return overdue
-        is_idle = 0 < self.taken == self.trained and not (self._reserve or self.is_patient)
+        is_idle = 0 < self.taken == self.trained and not self._reserve
         idle_since = self.times.stepped_at if is_idle else math.inf
         return overdue | self.others.find_lagging(assignment, self.step_seconds, idle_since)
 

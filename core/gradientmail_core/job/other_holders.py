@@ -32,6 +32,8 @@ from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 LATE_COMMIT_SECONDS = 15.0
 """A commit that was on its way when its process died arrives within this time, if at all."""
 
+MUCH_SLOWER = 2.5
+"""Taking over from a node that is less slow than this saves about a step, and repeats those that it has trained."""
 LAG_MARGIN_SECONDS = 1.0
 """A healthy node ends its last step within this time more than it needs, and the others hear of that."""
 
@@ -289,7 +291,7 @@ class OtherHolders:
 
         Args:
             step_seconds: The time of a step on this node.
-            idle_since: Since when it has had no step; infinity if it has one, or wants to wait.
+            idle_since: Since when it has had no step; infinity if it has one.
         """
         now = self._host.clock.now()
         heartbeats = self._run_view.nodes.known.heartbeats
@@ -302,7 +304,8 @@ class OtherHolders:
             has_waited = now - max(idle_since, written_at) > own_seconds + LAG_MARGIN_SECONDS
             is_slow = has_waited or (idle_since <= now and seconds_left > own_seconds + step_seconds)
             is_training = holder.node in heartbeats and heartbeats[holder.node].state in TRAINING_STATES
-            if _is_unused(holder) or (is_slow and (is_training or holder.is_resting)):
+            keeps_pace = 0 < holder.step_seconds <= MUCH_SLOWER * step_seconds
+            if _is_unused(holder) or (is_slow and not keeps_pace and (is_training or holder.is_resting)):
                 lagging |= holder.steps
         return lagging
 

@@ -90,7 +90,10 @@ class JobPace:
             capacity = claims.find_capacity()
 
         if not claims.trained and capacity.training and (claims.is_resting or self._is_outdated()):
-            return claims.is_resting and not capacity.is_ending and capacity.needs_trial(0)
+            if not claims.is_resting:
+                return False
+            if not claims.is_patient:
+                return not capacity.is_ending and capacity.needs_trial(0)
         if capacity.is_ending:
             return True
         is_needed = not claims.is_resting or upcoming > 1 or capacity.needs_trial(claims.trained)

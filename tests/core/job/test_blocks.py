@@ -28,9 +28,9 @@ async def test_merge_for_an_evaluation_waits_for_the_end_of_the_block(loop, monk
         await stock_open(share, *arguments)
         share.expect_blocks(4)
 
-    async def finish_and_record(share, seconds):
+    def finish_and_record(share, seconds):
         step = share.upcoming[0]
-        await stock_finish(share, seconds)
+        stock_finish(share, seconds)
         merged_after.extend([step] * share.should_publish)
 
     monkeypatch.setattr(JobShare, "open", open_with_blocks)

@@ -83,7 +83,7 @@ async def test_faster_node_takes_the_place_of_a_slower_one(loop):
     await wait_until_done([*slow.values(), cluster.start("fast", 1.0)])
 
     assert set(cluster.steps) == set(range(50)) and cluster.count("fast") > 20
-    assert len(cluster.steps) <= 52  # it may train the last step of each slower node too
+    assert len(cluster.steps) <= 54  # it may train the last two steps of each slower node too
 
 
 async def test_resting_node_makes_a_step_in_each_epoch(loop):
@@ -161,7 +161,7 @@ async def test_second_node_rests_and_says_so_if_the_job_has_few_merges(loop, lim
     await wait_until_done(nodes)
 
     resting = min("ab", key=cluster.count)
-    assert cluster.steps == list(range(120)) and cluster.count(resting) == 0
+    assert cluster.steps == list(range(120)) and cluster.count(resting) == 1
     assert {step.scaling.choose_rate_factor() for _, step in cluster.trained} == {1}
     for node in nodes:
         text = str(find_verdict(node)[1])

@@ -17,7 +17,8 @@ def test_time_is_that_of_all_speeds_together(step_seconds, networks):
     async def finish(network, loop):
         cluster = Cluster(loop, 400, DiLoCo(overlap_steps=None, prefer="speed"), network)
         await wait_until_done([cluster.start(f"n{number}", seconds) for number, seconds in enumerate(step_seconds)])
-        assert cluster.steps == list(range(400))
+        assert set(cluster.steps) == set(range(400))
+        assert len(cluster.steps) <= 400 + 2 * (10.0 in step_seconds)  # a much slower node's last steps are taken over
         return loop.time()
 
     mean = sum(run_virtually(partial(finish, network)) for network in range(networks)) / networks

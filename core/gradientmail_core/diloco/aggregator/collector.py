@@ -31,6 +31,7 @@ from gradientmail_core.diloco.ledger.keeping_in_step import can_keep_in_step
 from gradientmail_core.diloco.rounds.early_uploads import PublishPrompter
 from gradientmail_core.diloco.rounds.estimates import median_step_seconds
 from gradientmail_core.diloco.rounds.fragment_state import FragmentState
+from gradientmail_core.diloco.rounds.lone_training import is_postponed
 from gradientmail_core.diloco.rounds.round_polling import PollSchedule, snapshots_due_at
 from gradientmail_core.diloco.rounds.snapshots import max_snapshot_bytes
 from gradientmail_core.diloco.rounds.straggler_grace import MIN_GRACE_SECONDS, compute_merge_time
@@ -151,7 +152,11 @@ class SnapshotCollector:
             return without_outliers(collected, latest.version + 1, latest.estimates, self.parameter_norm)
         joining = (node for node in nodes.present_nodes() if nodes.known.heartbeats[node].state == "j")
         trainers = {*nodes.live_trainers(), *joining}
-        witnesses = trainers - self._run_view.resting_nodes.keys()  # a resting node may never confirm an update
+        # A resting node may never confirm an update.
+        witnesses = trainers - self._run_view.resting_nodes.keys() - self._run_view.unused_nodes
+        records = [snapshot.record for snapshot in collected.accepted]
+        if any(is_postponed(latest, record.run_step - record.lag_steps) for record in records):
+            witnesses = set()  # those steps were trained before the others came
         collected = refuse_unusual(collected, latest.checks, self._state.layout, witnesses, latest.version + 1)
         return judge_failures(collected, read_merged_steps(latest), trainers)
 

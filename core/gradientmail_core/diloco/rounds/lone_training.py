@@ -53,7 +53,7 @@ class LoneTraining:
         others = [node for node in nodes.live_learners() if node != self._host.node]
         step = max((nodes.known.heartbeats[node].step for node in others), default=0)
         commits = self._get_commits()
-        self._outdated = {fragment for fragment in self._outdated if _is_postponed(commits[fragment], step)}
+        self._outdated = {fragment for fragment in self._outdated if is_postponed(commits[fragment], step)}
         return bool(self._outdated)
 
     async def watch_for_newcomers(self, heartbeats: Heartbeats) -> None:
@@ -76,7 +76,7 @@ class LoneTraining:
         return {heartbeat.incarnation for heartbeat in self._run_view.nodes.known.heartbeats.values()}
 
 
-def _is_postponed(latest: LatestCommit, step: int) -> bool:
+def is_postponed(latest: LatestCommit, step: int) -> bool:
     """Return whether a node at ``step`` has made this commit alone, and is well past the step for the next one."""
     is_lone = latest.record is None or latest.record.participant_count <= 1
     return is_lone and step > latest.due_step + FRESH_STEPS

@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from gradientmail_core.algorithms.merge_interval import LONGEST_BACKUP_INTERVAL
+from gradientmail_core.events import SnapshotRefused
+from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from tests.core.diloco.jobs import Cluster
@@ -56,3 +58,25 @@ async def test_newcomer_begins_soon_and_with_the_postponed_steps(loop):
     assert min(fragment.state.latest.committed_at for fragment in second.engine.fragments) > arrived_at
     await wait_until_done([first, second])
     assert cluster.steps == list(range(400))
+
+
+class SteadyModel(ToyModel):
+    """Each step moves the weights by Adam's whole rate, which many steps together seldom do."""
+
+    def __init__(self):
+        super().__init__()
+        self.rate = Rate(0.01, is_adaptive=True)
+
+    def train_step_of_job(self, step, noise):
+        for values in self.values.values():
+            values -= self.rate.value
+
+
+async def test_newcomer_casts_no_doubt_on_the_postponed_steps(loop):
+    cluster = Cluster(loop, 400)
+    first = start(cluster, "a", model=SteadyModel())
+    await asyncio.sleep(115)
+    await wait_until_done([first, start(cluster, "b", model=SteadyModel())])
+
+    assert cluster.steps == list(range(400))
+    assert not [event for _, event in first.events if isinstance(event, SnapshotRefused)]

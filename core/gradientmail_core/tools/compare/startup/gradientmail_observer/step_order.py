@@ -44,11 +44,11 @@ class StepOrder:
             return await original_fn(share)
 
         @around(module.JobShare, "_choose_position")
-        async def choose(original_fn: Any, share: Any) -> Any:
+        def choose(original_fn: Any, share: Any) -> Any:
             share._estimate = share.upcoming[0]
             share._is_founder = False
             share.stride = 1
-            position = await original_fn(share)
+            position = original_fn(share)
             if share.follows and position < share.job.steps:  # it passes through the ends of intervals anyway
                 return min(max(share.upcoming[0] + 1, position), share.job.steps - 1)
             return position
