@@ -35,7 +35,7 @@ LATE_COMMIT_SECONDS = 15.0
 MUCH_SLOWER = 2.5
 """Taking over from a node that is less slow than this saves about a step, and repeats those that it has trained."""
 LAG_MARGIN_SECONDS = 1.0
-"""A healthy node ends its last step within this time more than it needs, and the others hear of that."""
+"""A healthy node ends its last step within this time more than it needs. Nor is a smaller gain worth a repeat."""
 
 Process = tuple[str, str]
 """A node's name, and the incarnation (random id) of its process."""
@@ -302,7 +302,7 @@ class OtherHolders:
             # This node may have seen that claim a step late.
             seconds_left = written_at - step_seconds + holder.untrained * holder.step_seconds - now
             has_waited = now - max(idle_since, written_at) > own_seconds + LAG_MARGIN_SECONDS
-            is_slow = has_waited or (idle_since <= now and seconds_left > own_seconds + step_seconds)
+            is_slow = has_waited or (idle_since <= now and seconds_left > own_seconds + LAG_MARGIN_SECONDS)
             is_training = holder.node in heartbeats and heartbeats[holder.node].state in TRAINING_STATES
             keeps_pace = 0 < holder.step_seconds <= MUCH_SLOWER * step_seconds
             if _is_unused(holder) or (is_slow and not keeps_pace and (is_training or holder.is_resting)):

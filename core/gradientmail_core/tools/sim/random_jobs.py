@@ -407,7 +407,7 @@ def _check_snapshot(snapshot: Snapshot, steps: int, columns: int) -> Iterator[st
         return
     delta = (snapshot.base - snapshot.values).reshape(-1, columns)[:, :steps]
     expected = np.zeros(steps)
-    expected[list(snapshot.job_steps or ())] = 1
+    expected[list((snapshot.job_steps or NO_STEPS) - (snapshot.skipped_steps or NO_STEPS))] = 1
     has_whole_counts = np.abs(delta - delta.round()).max() < 1e-3
     wrong = (delta.round() != expected).any(axis=0)
     if has_whole_counts and wrong.any():
@@ -419,5 +419,8 @@ def _check_models(finished: Sequence[SimulatedNode], steps: int) -> Iterator[str
     models = [np.vstack(list(node.model.values.values())) for node in finished]
     if any(model.tobytes() != models[0].tobytes() for model in models):
         yield "the nodes ended with different parameters"
-    if missing := np.flatnonzero((models[0][:, :steps] == 0).any(axis=0)).tolist():
-        yield f"the merged model lacks the steps {missing}"
+    missing = StepSet.of(np.flatnonzero((models[0][:, :steps] == 0).any(axis=0)).tolist())
+    for fragment in finished[0].engine.fragments if finished[0].engine else ():
+        missing -= fragment.state.latest.checks.skipped_steps  # faults have made these give NaN on two machines
+    if missing:
+        yield f"the merged model lacks the steps {list(missing)}"
