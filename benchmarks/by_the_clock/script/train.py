@@ -37,8 +37,8 @@ def train_whole_steps(job: Job, settings: Settings) -> None:
         from gradientmail_core import Session
 
         steps = Session(job.model, split_work=True, min_nodes=settings.min_nodes).attach(job.optimizer).split(steps)
-    for count, step in enumerate(steps):
-        if not count:
+    for step in steps:
+        if not (Path.home() / TIMELINE).exists():
             mark_time()
         accumulate(job, step, list_micro_batches([1.0], 0))
         job.update()

@@ -72,8 +72,10 @@ class LoneTraining:
                 greeted = processes
                 await heartbeats.send()
 
-    def _list_processes(self) -> set[str]:
-        return {heartbeat.incarnation for heartbeat in self._run_view.nodes.known.heartbeats.values()}
+    def _list_processes(self) -> set[tuple[str, bool]]:
+        """Return each process, and whether it still joins. Until then, it may take a greeting for an old heartbeat."""
+        heartbeats = self._run_view.nodes.known.heartbeats.values()
+        return {(heartbeat.incarnation, heartbeat.state == "j") for heartbeat in heartbeats}
 
 
 def is_postponed(latest: LatestCommit, step: int) -> bool:
