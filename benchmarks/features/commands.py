@@ -53,7 +53,7 @@ def measure_commands() -> Iterator[Row]:
             train([sys.executable, SCRIPT.name, "loop", model, steps, f"mailbox={run}"], folder)
             yield time_ours(description, "status", run, tries=TRIES)
             yield time_ours(description, "export", run, f"{model}.safetensors")
-            yield time_ours(description, "fork", run, f"{run}-fork")
+            yield time_ours(description, "fork", run, f"{run}-fork", "--step", steps)
             yield time_ours(description, "migrate", run)
             yield time_ours(description, "gc", run)
         yield time_ours("1M parameters", "selftest", "--parameters", "1M")
