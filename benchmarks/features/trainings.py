@@ -53,8 +53,9 @@ class Times:
 def train(command: Sequence[object], folder: Path) -> Times:
     """Run a ``command`` that starts the training script in ``folder``."""
     shutil.copy(SCRIPT, folder)
-    seconds = time_command(command, folder)
-    marks = json.loads((folder / "timeline.json").read_text())[WARM_UP_STEPS:]
+    timeline = folder / "timeline.json"
+    seconds = time_command(command, folder, {"TIMELINE": str(timeline)})
+    marks = json.loads(timeline.read_text())[WARM_UP_STEPS:]
     return Times(seconds, 1e3 * (marks[-1] - marks[0]) / len(marks[1:]))
 
 

@@ -220,5 +220,5 @@ if __name__ == "__main__":
     INTERFACES[interface](
         model_name, int(step_count), {name: int(value) if value.isdigit() else value for name, value in pairs}
     )
-    if os.environ.get("RANK", "0") == "0":
-        (Path.home() / "timeline.json").write_text(json.dumps(marks))
+    if os.environ.get("RANK", "0") == "0" and "TIMELINE" in os.environ:
+        Path(os.environ["TIMELINE"]).write_text(json.dumps(marks))
