@@ -29,15 +29,14 @@ def format_report(rows: Rows) -> str:
 
 
 def format_summary(rows: Rows) -> str:
-    """Return a line for each comparison: GradientMail, plain DDP, and the fastest peer whose model is as good."""
+    """Return a line for each comparison: GradientMail, and the fastest peer whose model is as good."""
     lines = []
     for comparison in list_comparisons(rows):
-        ddp = next((entry for entry in comparison.entries if entry.method.name == "ddp"), None)
         best = comparison.best_peer
-        figures = map(_format_plainly, (comparison.ours, ddp, best))
+        figures = map(_format_plainly, (comparison.ours, best))
         job = WORKLOADS[comparison.workload].title
         lines.append([job, *_name(comparison), *figures, best.method.title if best else ""])
-    return _format_table(["job", "machines", "link", "GradientMail", "DDP", "best peer", "which is"], lines)
+    return _format_table(["job", "machines", "link", "GradientMail", "best peer", "which is"], lines)
 
 
 def format_entry(entry: Entry | None) -> str:

@@ -166,7 +166,7 @@ def test_report_shows_lost_rows_and_marks_its_figures():
 
 def test_summary_says_in_words_that_a_model_is_worse():
     summary = format_summary(make_rows(ours=(300, 1.2), ddp=(600, 1.0), fp16=(400, 1.0)))
-    assert "| 100 Mbit/s | 2.00, **worse model** | 1.00 | 1.50 | DDP, fp16 |" in summary
+    assert "| 100 Mbit/s | 2.00, **worse model** | 1.50 | DDP, fp16 |" in summary
 
 
 def test_finished_rows_are_skipped(tmp_path):
