@@ -83,7 +83,7 @@ class Shipment:
         project = self._supplies.project
         machine = self._host.settings
 
-        key_variables, key_files = collect_credentials(settings.mailbox, settings.variables)
+        key_variables, key_files, key_remedy = collect_credentials(settings.mailbox, settings.variables)
         inherited = settings.variables if settings.script is None else settings.script.inherited_variables
         variables = select_settings(settings.variables) | key_variables
         variables |= accelerate_config.select_variables(settings.variables, inherited)
@@ -130,5 +130,7 @@ class Shipment:
         text = "starts the script" + (f", with your {', '.join(names)}." if names else ".")
         gpus = ", ".join(f"{count} x {name}" for name, count in Counter(reply.head.get("gpus", ())).items())
         self._lines.say(f"{text} NVIDIA GPUs: {gpus or 'none found'}.")
+        if key_remedy:
+            self._lines.say(f"needs its own access to the bucket, since a default login stays here. Or {key_remedy}.")
         if notice := reply.head.get("notice"):
             self._lines.say(notice)

@@ -4,7 +4,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 
 from gradientmail_core.hosts import accelerate_config
-from gradientmail_core.hosts.files.project import Project
+from gradientmail_core.hosts.files.project import Project, list_own_texts
 from gradientmail_core.hosts.git_state import list_git_files
 from gradientmail_core.hosts.hub.supply import HubSupply
 from gradientmail_core.hosts.installing.local_packages import PackageSupply
@@ -34,6 +34,7 @@ class Supplies:
             trains_here=settings.trains_here,
             has_ended=lambda: mailboxes.is_complete,
             is_included=project.holds,
+            texts=list_own_texts(project.listing, settings),
         )
 
     def answer(self, call: Message) -> Message | Future[Message]:

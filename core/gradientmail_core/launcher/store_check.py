@@ -8,7 +8,7 @@ from typing import Final
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import MailboxUnsupported
 from gradientmail_core.mailbox import Mailbox, open_mailbox
-from gradientmail_core.mailbox.base import CreateOutcome
+from gradientmail_core.mailbox.base import CreateOutcome, find_web_address
 from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -62,6 +62,9 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
             host = make_host("launcher", store, clock, Timeouts(), [report], secret=secret, encrypt=encrypt)
             await mailbox.get(make_probe_key(), limit=1)
             run = await find_run(host)
+            if find_web_address(store) and not (encrypt or secret):
+                await host.mailbox.put(key := make_probe_key(), b"")  # a node's mailbox refuses a public bucket
+                await mailbox.delete(key)
             has_separate_steps = run is not None and not run.manifest.splits_work
             if not await _has_conditional_writes(mailbox) and splits_work and not has_separate_steps:
                 raise MailboxUnsupported(

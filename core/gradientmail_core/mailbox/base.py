@@ -131,6 +131,11 @@ class MailboxWrapper:
         """The inner mailbox's address."""
         return self._inner.url
 
+    @property
+    def web_address(self) -> str | None:
+        """What :func:`find_web_address` returns for the inner mailbox."""
+        return find_web_address(self._inner)
+
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """Return an object's bytes from the inner mailbox, or None if it was not found."""
         return await self._inner.get(key, limit=limit)
@@ -173,6 +178,11 @@ class SupportsNotices(Protocol):
     async def wait_for(self, key: str) -> bool:
         """Return True as soon as the object seems to exist, or False at any time if this can't tell."""
         ...
+
+
+def find_web_address(mailbox: Mailbox) -> str | None:
+    """Return the HTTP address to which a key is appended to read an object without keys; None if it isn't a bucket."""
+    return cast("str | None", getattr(mailbox, "web_address", None))
 
 
 def as_bytes(buffer: memoryview) -> bytes:

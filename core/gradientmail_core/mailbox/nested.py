@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, SupportsNotices, check_key
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, SupportsNotices, check_key, find_web_address
 
 
 class NestedMailbox:
@@ -17,6 +17,12 @@ class NestedMailbox:
         """The address of the folder."""
         address, mark, query = self.outer.url.partition("?")
         return f"{address.rstrip('/')}/{self._prefix.rstrip('/')}{mark}{query}"
+
+    @property
+    def web_address(self) -> str | None:
+        """The folder's address for requests without keys; None if it isn't in a bucket."""
+        address = find_web_address(self.outer)
+        return address and address + self._prefix
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """Return the bytes of an object in the folder, or None if it was not found."""

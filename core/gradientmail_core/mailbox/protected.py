@@ -576,6 +576,11 @@ class ProtectedMailbox(MailboxWrapper):
 
     # -- keys ----------------------------------------------------------------------------------------------
 
+    async def is_encrypted(self) -> bool:
+        """Return whether the run is encrypted, or will be once it is created."""
+        keys = await self._load_keys()
+        return keys.encrypted if keys is not None else self._encrypt or await self._is_outer_encrypted()
+
     async def _load_keys(self) -> Keyring | None:
         """Return the run's keys, or None if there is no run yet. Reads them and the members once, and keeps them."""
         if self._keys is not None:

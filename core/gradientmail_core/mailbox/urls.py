@@ -53,6 +53,7 @@ MAX_CONCURRENCY = 16
 
 GOOGLE_SCHEMES = ("gs", "gcs")
 AZURE_SCHEMES = ("az", "abfs", "abfss")
+_HUGGING_FACE = "https://s3.hf.co/"
 _CLOUD_BACKENDS = ("auto", "obstore", "fsspec")
 
 
@@ -174,6 +175,17 @@ class S3Location:
         url = f"s3://{self.bucket}/{self.prefix}".rstrip("/")
         return url if self.endpoint_url is None else f"{url}?endpoint_url={quote(self.endpoint_url, safe=':/')}"
 
+    @property
+    def web_address(self) -> str:
+        """The HTTP address at which anybody could read the bucket, if it were public."""
+        if self.endpoint_url is None:
+            host = f"s3.{self.region or 'us-east-1'}.amazonaws.com"
+            return f"https://{host}/{self.bucket}" if self.path_style else f"https://{self.bucket}.{host}"
+        if self.endpoint_url.startswith(_HUGGING_FACE):  # this gateway always wants keys, but the hub doesn't
+            namespace = self.endpoint_url.removeprefix(_HUGGING_FACE)
+            return f"https://huggingface.co/buckets/{namespace}/{self.bucket}/resolve"
+        return f"{self.endpoint_url}/{self.bucket}"
+
 
 @dataclass(frozen=True, slots=True)
 class StoreUrl:
@@ -280,7 +292,7 @@ def _parse_hugging_face_url(url: StoreUrl) -> S3Location:
     if url.host == "buckets" and url.path:  # as Hugging Face writes them: hf://buckets/namespace/bucket/prefix
         url = replace(url, host=url.path[0], path=url.path[1:])
     _check_names_bucket(url, "hf://namespace/bucket/prefix")
-    return _apply_query(url, url.path[0], url.path[1:], f"https://s3.hf.co/{url.host}", "us-east-1")
+    return _apply_query(url, url.path[0], url.path[1:], _HUGGING_FACE + url.host, "us-east-1")
 
 
 def _parse_server_url(url: StoreUrl) -> S3Location:

@@ -21,7 +21,7 @@ class Hosts:
         names: ``HOST`` or ``USER@HOST:PORT`` of each machine. Your ``~/.ssh/config`` applies.
         python: An environment on the hosts, or its Python. It is used instead of a copy of your packages.
         include: Files and folders to send besides the folder in which the script was started.
-        exclude: Names or paths not to send, such as ``"wandb"`` or ``"*.ckpt"``.
+        exclude: What not to send, as lines of a ``.gitignore``, such as ``"wandb"`` or ``"*.ckpt"``.
         env: Variables to pass on, such as ``"HF_TOKEN"``. ``"NAME=VALUE"`` sets one only on the hosts.
         skip_package: Packages not to install on the hosts.
         host_folder: Where the hosts keep what they get. By default ``~/.gradientmail``.

@@ -184,11 +184,26 @@ def test_only_the_stores_credentials_are_sent():
     write("google.json", content=b"{}")
     variables = {"AZURE_STORAGE_ACCOUNT_KEY": "k", "AZURE_OPENAI_KEY": "o", "GOOGLE_API_KEY": "g", "HF_TOKEN": "h"}
     variables |= {"GOOGLE_APPLICATION_CREDENTIALS": "google.json", "GRADIENTMAIL_NODE": "a", "GRADIENTMAIL_GRACE": "1"}
-    assert collect_credentials("az://a/b", variables) == ({"AZURE_STORAGE_ACCOUNT_KEY": "k"}, {})
-    assert collect_credentials("gs://a/b", variables) == ({}, {"GOOGLE_APPLICATION_CREDENTIALS": "{}"})
-    assert collect_credentials("ssh://a/b", variables) == ({}, {})
-    assert collect_credentials("az://a/b", {"SSL_CERT_FILE": "google.json"}) == ({}, {"SSL_CERT_FILE": "{}"})
+    assert collect_credentials("az://a/b", variables) == ({"AZURE_STORAGE_ACCOUNT_KEY": "k"}, {}, None)
+    assert collect_credentials("gs://a/b", variables) == ({}, {"GOOGLE_APPLICATION_CREDENTIALS": "{}"}, None)
+    assert collect_credentials("ssh://a/b", variables) == ({}, {}, None)
+    assert collect_credentials("az://a/b", {"SSL_CERT_FILE": "google.json"}) == ({}, {"SSL_CERT_FILE": "{}"}, None)
     assert select_settings(variables) == {"GRADIENTMAIL_GRACE": "1", "PYTHONHASHSEED": "0"}
+
+
+def test_default_logins_stay_here_until_they_are_named(project, monkeypatch):
+    write(".aws/credentials", content=b"[default]\naws_access_key_id = all\naws_secret_access_key = of-it")
+    write(".config/gcloud/application_default_credentials.json", content=b"{}")
+    for name in [name for name in os.environ if name.startswith(("AWS_", "GOOGLE_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(project))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    amazon, google = (collect_credentials(url, os.environ) for url in ("s3://a/b", "gs://a/b"))
+    assert "AWS_SECRET_ACCESS_KEY" not in amazon.variables and "AWS_PROFILE" in amazon.remedy
+    assert not google.files and "GOOGLE_APPLICATION_CREDENTIALS" in google.remedy
+
+    monkeypatch.setenv("AWS_PROFILE", "default")
+    assert collect_credentials("s3://a/b", os.environ).variables["AWS_SECRET_ACCESS_KEY"] == "of-it"
 
 
 def test_hosts_as_people_list_them():

@@ -194,13 +194,17 @@ def test_included_repository_is_lent_as_the_remedy_says(folder):
         assert computer.run_on_host(READ) == "cached"
 
 
-def test_cache_cannot_be_searched_without_a_local_script(no_local):
+def test_only_named_repositories_are_lent_without_a_local_script(no_local):
     put_repository(no_local.home, "lab/model", {"config.json": b"{}"})
     put_dataset(no_local.home, "json", "default", ["of another project"], commit="c" * 64)
     assert no_local.ask("prepared_files", "datasets--json", dataset="json") == {}
-    for number in range(supply.MOST_NAMES):
-        no_local.ask("commit", f"models--lab--{number}")
-    assert no_local.ask("commit") == {}
+    put_repository(no_local.home, "lab/private", {"config.json": b"{}"})
+    put_dataset(no_local.home, "lab/private", "default", ["of another project"])
+    assert no_local.ask("commit")["commit"] == OLD
+    assert no_local.ask("commit", "models--lab--private") == no_local.ask("files", "models--lab--private", OLD) == {}
+    assert no_local.ask("prepared_files", "datasets--lab--private", dataset="lab___private") == {}
+    no_local.ask("tell_missing", "models--lab--private")
+    assert "your project doesn't name it. To send it, add --include" in no_local.said[0]
 
 
 def test_earlier_loads_are_found_in_the_scripts_memory(local):

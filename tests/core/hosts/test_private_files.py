@@ -2,16 +2,19 @@
 
 import json
 import os
+import pickle
 import re
 import shlex
 from pathlib import Path
 
 import pytest
 
-from gradientmail_core.hosts.files import listing
+from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.hosts.files import project as project_module
+from gradientmail_core.hosts.files.missing_paths import advise_including
 from gradientmail_core.hosts.files.project import change_paths, list_top, read_project
 from gradientmail_core.hosts.options.settings import Settings
+from gradientmail_core.script_hosts.script_start import ScriptStart
 from tests.core.hosts.test_files import project, write  # noqa: F401
 
 # Put together here, so that no scanner takes this file for a leak.
@@ -35,6 +38,11 @@ KEYS = {
     "me.csv": f"Access key ID,Secret access key\n{AWS},{HEX}\n",
     "server": PEM,
     "pip.conf": "index-url = https://me:s3cr3tw0rd@example.org/simple",
+    "config.json": json.dumps({f"option_{n}": n for n in range(2000)} | {"hf_token": HF}, indent=1),
+    "notes.txt": "what to try next\n" * 30_000 + f"export HF_TOKEN={HF}\n",
+    "plot.ipynb": json.dumps({"cells": [{"outputs": "A" * 3_000_000, "source": f'wandb.login(key="{HEX}")'}] * 2}),
+    "long.py": "pass\n" * 100_000 + f"api_key = '{HEX}'",
+    "short.json": json.dumps([{"hub_token": HF}]),
 }
 HARMLESS = {
     "tokenizer.json": json.dumps({"vocab": {"token": 123456, "password": 234567, "api_key": 3}}),
@@ -47,6 +55,11 @@ HARMLESS = {
     "auth.py": "token = tokenizer.convert_ids_to_tokens2(ids)\npassword = getpass()\napi_key = os.environ['API_KEY']\n",
     "run.sh": 'export HF_TOKEN="$(cat hf_token.txt)"\npython a.py --name task-specific-fine-tuning-of-a-large-model-2',
     "proteins.fasta": ">a\nAKIAGLLVMSTPQRWYACDE\n",
+    "code.jsonl": json.dumps({"text": PEM}),
+    "squad.json": json.dumps({"version": 1, "data": [{"text": PEM}] * 30}),
+    "rows.csv": f"text\n{HF}\n" * 30,
+    "corpus.txt": f"login('{HF}')\n" * 300,
+    "train.py": "open('corpus.txt'), open('config.json')",
 }
 
 
@@ -66,7 +79,7 @@ def write_texts(texts):
 def test_keys_stay_and_all_else_is_sent():
     write_texts(KEYS | HARMLESS)
     found = read("sh", "run.sh")
-    assert list_sent(found) == {*HARMLESS} and not found.listing.with_keys
+    assert list_sent(found) == {*HARMLESS}
     assert {os.path.relpath(path) for path in found.left_out} == {*KEYS}
 
 
@@ -92,21 +105,66 @@ def test_named_folder_of_keys_is_sent():
 @pytest.mark.parametrize(
     "command", ["python a/train.py", "python -m a.train", "sh -c 'python a/train.py --fast'", "bash run.sh"]
 )
-def test_script_and_dataset_with_a_key_are_sent_with_a_warning(command):
-    write_texts({"a/train.py": f"login('{HF}')", "code.jsonl": json.dumps({"text": PEM}), "env.sh": f"A={HF}"})
+def test_script_with_a_key_stops_the_start_until_it_is_included(command):
+    write_texts({"a/train.py": f"import hub\nlogin('{HF}')", "env.sh": f"A={HF}"})
     write_texts({"run.sh": ". env.sh\npython a/train.py"})
-    found = read(*shlex.split(command))
-    assert list_sent(found) == {"a/train.py", "code.jsonl", "run.sh"}
-    _, private, warning = found.describe([])
-    assert "private: env.sh." in private and warning.endswith("a key in code.jsonl and a/train.py.")
+    with pytest.raises(ConfigurationError, match=r"Line 2 of a/train\.py") as refusal:
+        read(*shlex.split(command))
+    assert HF not in str(refusal.value)
+    include = shlex.split(refusal.value.remedy.partition("add --include")[2])
+    assert list_sent(read(*shlex.split(command), include=include)) == {"a/train.py", "run.sh"}
 
 
-def test_key_is_found_beside_a_large_dataset(monkeypatch):
-    monkeypatch.setattr(listing, "SEARCHED_ALIKE", 2)
-    monkeypatch.setattr(listing, "SEARCHED_BYTES", 4 * listing.OPENING_BYTES)
-    write(*(f"data/{number}.txt" for number in range(9)))
-    write_texts({"data/token.txt": HF, "deep/er/login": HF})
-    assert len(read().left_out) == 2
+def test_named_setting_and_loaded_module_with_a_key_stop_the_start():
+    write_texts({"my conf.yaml": f"hub_token: {HF}", "keys.py": f"HF = '{HF}'"})
+    with pytest.raises(ConfigurationError, match=r"Line 1 of my conf\.yaml"):
+        read("trl", "sft", "--config=my conf.yaml")
+    script = ScriptStart([], ".", [], "", "", {os.path.realpath("keys.py"): Path("keys.py").read_text()})
+    with pytest.raises(ConfigurationError, match=r"Line 1 of keys\.py"):
+        read(script=script)
+    assert advise_including("No module named 'keys'", read(), "/root", {}).endswith("--include keys.py")
+
+
+def test_key_is_found_in_other_encodings():
+    write("powershell.txt", content=f"my login\r\n{HF}\r\n".encode("utf-16"))
+    write("notepad.yaml", content=f"api_key: {HEX}\r\n".encode("utf-8-sig"))
+    write("out/training_args.bin", content=pickle.dumps({"hub_token": HF, "seed": 0}))
+    assert not list_sent(read())
+
+
+def test_key_is_found_beside_a_large_dataset():
+    write_texts({f"data/{number}.txt": PEM for number in range(101)})
+    write_texts({f"sweep/{number}.yaml": "a: 1" for number in range(101)})
+    write_texts({"data/token.txt": HF, "deep/er/login": HF, "sweep/z.yaml": f"token: {HF}"})
+    assert sorted(map(os.path.relpath, read().left_out)) == ["data/token.txt", "deep/er/login", "sweep/z.yaml"]
+
+
+@pytest.mark.parametrize(
+    ("patterns", "sent"),
+    [
+        (["patients"], "a/x.csv b.py"),
+        (["patients "], "a/x.csv b.py"),
+        (["\ufeff'patients/'\r"], "a/x.csv b.py"),
+        (["**/patients"], "a/x.csv b.py"),
+        (["b.py, patients"], "a/x.csv"),
+        (["/patients"], "a/patients/x.csv a/x.csv b.py ../far/patients/x.csv"),
+        (["a/**/*.csv", "../far/patients"], "patients/x.csv b.py"),
+        (["*.csv", "!a/x.csv"], "a/x.csv b.py"),
+    ],
+)
+def test_patterns_are_those_of_gitignore(patterns, sent, monkeypatch):
+    Path("patients [1]").mkdir()  # the project's own path is no pattern, and no pattern is about it
+    monkeypatch.chdir("patients [1]")
+    write("patients/x.csv", "a/patients/x.csv", "a/x.csv", "b.py", "../far/patients/x.csv")
+    found = read(exclude=patterns, include=["../far"])
+    assert list_sent(found) == set(sent.split()) and not found.unused_patterns
+
+
+def test_included_part_of_an_excluded_folder_is_sent_and_idle_patterns_are_named():
+    write("data/small/a", "data/small/b.ckpt", "data/large", ".git/config")
+    found = read(exclude=["./data,*.ckpt", "patinets", ".git", "data\\raw"], include=["data/small"])
+    assert list_sent(found) == {"data/small/a"}
+    assert found.describe([])[1] == "--exclude matches nothing with patinets, 'data\\raw'."
 
 
 def test_advised_path_leads_to_the_hosts_copy(tmp_path):

@@ -23,7 +23,7 @@ def write_table(*lines, encoding="utf-8", newline="\n"):
     Path("pyproject.toml").write_text("\n".join(["[tool.gradientmail]", *lines, ""]), encoding, newline=newline)
 
 
-@pytest.mark.parametrize("saved_as", [{}, {"encoding": "utf-8-sig", "newline": "\r\n"}])
+@pytest.mark.parametrize("saved_as", [{}, {"encoding": "utf-16"}, {"encoding": "utf-8-sig", "newline": "\r\n"}])
 def test_lists_are_joined_and_flags_win(saved_as):
     write_table(
         'exclude = "wandb"',
@@ -75,7 +75,16 @@ def test_bad_value_is_named(line, named):
         add_project_options(PLAIN, {})
 
 
-@pytest.mark.parametrize("text", ["", "[project]\nname = 'a'", "tool = 1", "not = = toml"])
+@pytest.mark.parametrize(
+    "name", ["tool.GradientMail", "tool.gradient-mail", "tool.gradientmail-trainers", "tools.gradientmail", "gradientmail"]
+)
+def test_misspelled_table_is_named(name):
+    Path("pyproject.toml").write_text(f"[tool.ruff]\n[{name}]\nexclude = ['patients']")
+    with pytest.raises(ConfigurationError, match=name):
+        add_project_options(PLAIN, {})
+
+
+@pytest.mark.parametrize("text", ["[tool.uv.sources]\ngradientmail-trainers = {path = '..'}", "", "[project]\nname = 'a'", "tool = 1", "not = = toml"])
 def test_file_without_the_table_changes_nothing(text):
     Path("pyproject.toml").write_text(text)
     assert add_project_options(PLAIN, {}) == PLAIN and not read_project_hosts()

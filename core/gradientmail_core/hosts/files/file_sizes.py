@@ -1,6 +1,5 @@
 """Says in a few words which files make up an amount of data."""
 
-import glob
 import os
 import shlex
 from collections import Counter
@@ -9,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.events import join_names
+from gradientmail_core.hosts.files.exclusions import escape
 from gradientmail_core.hosts.files.listing import File
 from gradientmail_core.utils.number_formatting import format_bytes
 
@@ -43,7 +43,7 @@ def advise_excluding(files: Collection[File], tops: Sequence[Path]) -> str:
         path = f"{path}/{inner[0][0]}"
         size = inner[0][1]
     name = os.path.relpath(path)
-    pattern = shlex.quote(glob.escape(name if "/" in name else f"./{name}"))
+    pattern = shlex.quote(escape(name if "/" in name else f"./{name}"))
     return f"If the script doesn't read {name} ({format_bytes(size)}), add --exclude {pattern}"
 
 

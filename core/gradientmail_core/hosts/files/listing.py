@@ -4,7 +4,7 @@ import hashlib
 import os
 import re
 import stat
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import translate
@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.hosts.files.key_search import is_dataset, may_be_key_file, shows_key
 from gradientmail_core.utils.launch_environment import OWN_FOLDER
 from gradientmail_core.utils.loaded_files import SOURCE_BYTES, SOURCES
 
@@ -28,14 +27,7 @@ CREDENTIALS: Final = (
 """Files and folders of these names hold keys by convention. Other files are judged by their content."""
 SOURCE_COUNT: Final = 2000
 """So many source files are read at the start, so that a late host gets no later edit. Further ones are data."""
-SEARCHED_ALIKE: Final = 100
-"""Of the files with one suffix in one folder, this many are searched for keys. Further ones are a dataset's samples."""
-SEARCHED_BYTES: Final = 50_000_000
-OPENING_BYTES: Final = 10_000
-"""The search of sources, and that of other files, each end after the first number of bytes: about a second.
-
-Each file counts as at least the second number. Files whose name suggests a key are searched in any case.
-"""
+_CREDENTIAL: Final = re.compile("|".join(map(translate, CREDENTIALS)))
 
 
 class UnknownVersion(ConfigurationError):
@@ -76,22 +68,15 @@ class Listing:
         files: Each file by its name on a host, which is relative to our folder there.
         folders: The names of the folders on a host, including empty folders.
         left_out: The local paths that were skipped as private or unreadable. The user should know of them.
-        with_keys: The local paths of listed files that seem to contain a key. The user should know of them, too.
     """
 
     files: dict[str, File] = field(default_factory=dict)
     folders: frozenset[str] = frozenset()
     left_out: tuple[str, ...] = ()
-    with_keys: tuple[str, ...] = ()
 
     def __or__(self, other: "Listing") -> "Listing":
         """Return the union of two listings. If both have a file of the same name, the left one wins."""
-        return Listing(
-            other.files | self.files,
-            self.folders | other.folders,
-            self.left_out + other.left_out,
-            self.with_keys + other.with_keys,
-        )
+        return Listing(other.files | self.files, self.folders | other.folders, self.left_out + other.left_out)
 
     def list_folders(self) -> list[str]:
         """Return the sorted names of all folders that a host needs for this listing, with their parents."""
@@ -106,7 +91,7 @@ class Listing:
 def list_tree(
     top: Path,
     name: str,
-    exclude: Sequence[str] = (),
+    is_excluded: Callable[[str], bool] = lambda path: False,
     private: Sequence[str] = (),
     *,
     loaded: Mapping[str, str | None] | None = None,
@@ -114,12 +99,12 @@ def list_tree(
 ) -> Listing:
     """List a local file or folder recursively, to send it to hosts. Links are followed: they often lead to data.
 
-    Below ``top``, caches, Python environments and files with credentials are skipped.
+    Below ``top``, caches, Python environments and files that are named like credentials are skipped.
 
     Args:
         top: The file or folder on this computer.
         name: Its name on a host.
-        exclude: Patterns to skip. A leading slash makes a pattern a path below ``top``; others match any name.
+        is_excluded: Returns whether to skip a path below ``top``. That of a folder ends with a slash.
         private: Paths of further files with credentials, which are skipped too.
         loaded: The versions that take the place of the disk's, as in ``ScriptStart.loaded_files``.
         show: Gets the number of files so far, very often.
@@ -130,12 +115,7 @@ def list_tree(
     files: dict[str, File] = {}
     folders = set()
     left_out = []
-    with_keys = []
     source_count = 0
-    is_excluded = _make_matcher(exclude)
-    is_credential = _make_matcher(CREDENTIALS)
-    # A folder such as .aws is only named for its keys.
-    search = None if is_credential(f"/{top.name}") else _KeySearch()
     private_ids = {_device_and_inode(os.stat(path)) for path in private if os.path.exists(path)}
     # Each entry has a path below the top, and the folders above that path. A link to one of those would be a cycle.
     queue = deque([("", frozenset(_device_and_inode(parent.stat()) for parent in top.resolve().parents))])
@@ -146,7 +126,10 @@ def list_tree(
         show(len(files))
         try:
             status = os.stat(path)
-            if relative and (_device_and_inode(status) in private_ids or is_credential(relative)):
+            entry = relative.rpartition("/")[2]
+            if relative and (is_excluded(f"{path}/" if stat.S_ISDIR(status.st_mode) else path) or entry in UNNEEDED):
+                continue
+            if relative and (_device_and_inode(status) in private_ids or is_credential(entry)):
                 left_out.append(path)
             elif stat.S_ISREG(status.st_mode):
                 file = describe_file(path, status, may_read=source_count < SOURCE_COUNT)
@@ -154,25 +137,18 @@ def list_tree(
                     file = _take_loaded(file, loaded)
                 if file.content is not None:
                     source_count += 1
-                text = search.read_if_it_has_key(file) if search and relative else None
-                if text is not None and not is_dataset(path, text):
-                    left_out.append(path)
-                    continue
-                if text is not None:
-                    with_keys.append(path)
                 files[name + relative] = file
             elif stat.S_ISDIR(status.st_mode) and _device_and_inode(status) not in ancestors:
                 if relative and is_environment(Path(path)):
                     continue
-                children = [f"{relative}/{entry}" for entry in sorted(os.listdir(path)) if entry not in UNNEEDED]
                 child_ancestors = ancestors | {_device_and_inode(status)}
-                queue.extend((child, child_ancestors) for child in children if not is_excluded(child))
+                queue.extend((f"{relative}/{child}", child_ancestors) for child in sorted(os.listdir(path)))
                 folders.add(name + relative)
         except PermissionError:
             left_out.append(path)
         except OSError:  # a broken link
             continue
-    return Listing(files, frozenset(folders), tuple(left_out), tuple(with_keys))
+    return Listing(files, frozenset(folders), tuple(left_out))
 
 
 def _take_loaded(file: File, loaded: Mapping[str, str | None]) -> File:
@@ -190,33 +166,6 @@ def _take_loaded(file: File, loaded: Mapping[str, str | None]) -> File:
         return file
     # With the edit's size and time in seconds, a host would still use this version's bytecode once it has the edit.
     return replace(file, size=len(content), modified=file.modified - 1_000_000_000, content=content)
-
-
-class _KeySearch:
-    """Searches the small files of one listing for keys, as far as that doesn't delay the start."""
-
-    def __init__(self) -> None:
-        self._searched_bytes = Counter[bool]()  # of sources, and of other files, which must not crowd them out
-        self._counts_alike = Counter[tuple[str, str]]()
-
-    def read_if_it_has_key(self, file: File) -> bytes | None:
-        """Return a file's content if a key is found in it, and otherwise None."""
-        if not 0 < file.size <= SOURCE_BYTES:
-            return None
-        folder, _, name = file.path.rpartition("/")
-        kind = (folder, name.rpartition(".")[2] if "." in name else "")
-        is_source = file.content is not None
-        is_sample = self._counts_alike[kind] >= SEARCHED_ALIKE and not name.endswith(".py")
-        if (is_sample or self._searched_bytes[is_source] >= SEARCHED_BYTES) and not may_be_key_file(name):
-            return None
-
-        content = Path(file.path).read_bytes() if file.content is None else file.content
-        self._counts_alike[kind] += 1
-        # Data must not use up the search, since it is sent whatever is found.
-        if is_dataset(name, content) or b"\0" in content:
-            content = content[:OPENING_BYTES]
-        self._searched_bytes[is_source] += max(len(content), OPENING_BYTES)
-        return content if shows_key(file.path, content) else None
 
 
 def describe_file(path: str, status: os.stat_result, *, may_read: bool) -> File:
@@ -239,15 +188,9 @@ def is_environment(folder: Path) -> bool:
     return os.path.exists(folder / "pyvenv.cfg") or os.path.exists(folder / "conda-meta")
 
 
-def _make_matcher(patterns: Sequence[str]) -> Callable[[str], bool]:
-    """Return a function that says whether a path below the listed folder, such as ``/data/a.txt``, matches any glob.
-
-    A pattern that begins with a slash is compared with the whole path, and any other with the path's last part.
-    """
-    never = "(?!)"
-    paths = re.compile("|".join(translate(pattern) for pattern in patterns if pattern.startswith("/")) or never)
-    names = re.compile("|".join(translate(pattern) for pattern in patterns if not pattern.startswith("/")) or never)
-    return lambda relative: bool(paths.match(relative) or names.match(relative.rpartition("/")[2]))
+def is_credential(name: str) -> bool:
+    """Return whether a file or folder of this name holds keys by convention."""
+    return _CREDENTIAL.match(name) is not None
 
 
 def _device_and_inode(status: os.stat_result) -> tuple[int, int]:

@@ -10,7 +10,7 @@ from typing import Final
 from gradientmail_core.hosts.files.project import FILES, Project
 
 _MISSING_FILE: Final = re.compile(r"""No such file or directory: (['"])(.+?)\1|FileNotFoundError: (\S+) not found""")
-_MISSING_MODULE: Final = re.compile(r"No module named '(\w+)")
+_MISSING_MODULE: Final = re.compile(r"No module named '([\w.]+)")
 
 
 def advise_including(output: str, project: Project, root: str, variables: Mapping[str, str]) -> str | None:
@@ -23,8 +23,12 @@ def advise_including(output: str, project: Project, root: str, variables: Mappin
         variables: The command's environment on this computer.
     """
     if modules := _MISSING_MODULE.findall(output):
+        for private in project.left_out:
+            if private.endswith(f"/{modules[-1].rpartition('.')[2]}.py"):
+                return f"It stayed here, as it seems to hold a key. To send it, add --include {_show(private)}"
+        package = modules[-1].partition(".")[0]
         for folder in filter(None, variables.get("PYTHONPATH", "").split(os.pathsep)):
-            has_module = any(os.path.exists(f"{folder}/{modules[-1]}{suffix}") for suffix in ("", ".py"))
+            has_module = any(os.path.exists(f"{folder}/{package}{suffix}") for suffix in ("", ".py"))
             if has_module and not project.holds(os.path.abspath(folder)):
                 return f"Add --include {_show(folder)}, which has that module."
         return None

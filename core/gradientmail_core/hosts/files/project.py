@@ -4,19 +4,18 @@ A host has each file below ``files/`` and its whole path, so that relative paths
 
 Special cases (Hosts):
 
-* ``--exclude`` with a name, such as ``wandb``, matches anywhere. With a slash, such as ``./out``, it is a path.
 * A host gets the targets of symbolic links. An absolute path in the command's arguments points to the host's copy.
 * A host knows your git commit, branch and changed files, but gets the history only with ``--include .git``.
 * The first 2,000 code and configuration files of up to 256 KiB are read at the start, so you can edit them during the
   job. You are warned if a late host gets any other file that has changed.
 """
 
-import glob
 import os
 import re
 import shlex
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,8 +24,10 @@ from typing import Final
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import count_of, join_names
 from gradientmail_core.hosts.agent.files.mirror import FILES as FILES
+from gradientmail_core.hosts.files.exclusions import Exclusions, split_patterns
 from gradientmail_core.hosts.files.file_sizes import advise_excluding, name_largest
-from gradientmail_core.hosts.files.listing import File, Listing, is_environment, list_tree
+from gradientmail_core.hosts.files.key_search import find_key_line, has_key
+from gradientmail_core.hosts.files.listing import File, Listing, is_credential, is_environment, list_tree
 from gradientmail_core.hosts.options.settings import Settings
 from gradientmail_core.hosts.store import find_directory
 from gradientmail_core.hosts.terminal.lines import tell
@@ -47,10 +48,12 @@ class Project:
     Attributes:
         tops: The absolute paths that are sent: first the project's folder, then those of ``--include``.
         listing: The files in them.
+        unused_patterns: The patterns of ``--exclude`` that match none of their files.
     """
 
     tops: tuple[Path, ...]
     listing: Listing
+    unused_patterns: tuple[str, ...] = ()
 
     @property
     def folder(self) -> Path:
@@ -111,8 +114,8 @@ class Project:
     def describe(self, words: list[str]) -> list[str]:
         """Return the messages that tell the user what hosts get: the size, the largest parts and what is left out.
 
-        They also warn of keys that are sent, and of paths that hosts may lack: those outside of the project among the
-        arguments of the command ``words``, and absolute ones in its files.
+        They also name patterns that match nothing, and paths that hosts may lack: those outside of the project among
+        the arguments of the command ``words``, and absolute ones in its files.
         """
         files = self.listing.files.values()
         added = [_shorten(top) for top in self.tops if not top.is_relative_to(self.folder)]
@@ -123,7 +126,9 @@ class Project:
         sentences = [summary]
         if advice := advise_excluding(files, self.tops):
             sentences.append(advice)
-        sentences += _describe_keys(self.left_out, self.listing.with_keys)
+        if self.unused_patterns:
+            sentences.append(f"--exclude matches nothing with {', '.join(map(shlex.quote, self.unused_patterns))}.")
+        sentences += _describe_private(self.left_out)
         sentences += self._warn_of_absolute_paths(words)
 
         for _, path in map(_split_argument, words[1:]):
@@ -155,8 +160,7 @@ def check_project(settings: Settings) -> None:
     """Check the paths that would be sent to hosts.
 
     Raises:
-        ConfigurationError: If the current folder contains the whole home, an included path doesn't exist, or an
-            excluded path is absolute although it seems to mean a file of the project.
+        ConfigurationError: If the current folder contains the whole home, or an included path doesn't exist.
     """
     if Path.home().resolve().is_relative_to(Path.cwd()):
         raise ConfigurationError(
@@ -166,30 +170,42 @@ def check_project(settings: Settings) -> None:
     for path in settings.include:
         if not os.path.exists(os.path.expanduser(path)):
             raise ConfigurationError(f"--include names {path!r}, which doesn't exist.", "Check the path.")
-    for pattern in settings.exclude:
-        # In git and rsync, this form names a file of the project. Here it would be sent after all.
-        is_anchored = pattern.startswith("/") and glob.glob(f".{pattern}")
-        if is_anchored and not any(Path(pattern).is_relative_to(os.path.abspath(path)) for path in settings.include):
-            raise ConfigurationError(
-                f"--exclude {pattern} is an absolute path, outside of this folder.", f"Write --exclude .{pattern}"
-            )
 
 
 def read_project(settings: Settings) -> Project:
-    """Check and list the current folder and the included paths, as they are now."""
+    """Check and list the current folder and the included paths, as they are now.
+
+    Raises:
+        ConfigurationError: If the hosts would need a file that is private.
+    """
     check_project(settings)
     tops = _list_tops(settings)
     listing = Listing()
+    matched = set()
     for top in tops:
-        listing |= _list_quietly(top, settings)
+        exclusions = Exclusions(settings.exclude, top)
+        listing |= _list_quietly(top, settings, exclusions)
+        matched |= exclusions.matched
+    unused = tuple(pattern for pattern in split_patterns(settings.exclude) if pattern not in matched)
+    project = Project(tops, listing, unused)
 
-    # Nothing could train without the script, so it is sent even with a key in it.
-    for script in sorted(_find_scripts(settings.words).intersection(listing.left_out).difference(map(str, tops))):
-        named = _list_quietly(Path(script), settings)
-        if named.files:
-            left_out = tuple(path for path in listing.left_out if path != script)
-            listing = replace(listing, left_out=left_out) | replace(named, with_keys=(script,))
-    return Project(tops, listing)
+    loaded = settings.script.loaded_files if settings.script else {}
+    needed = _find_named_files(settings.words).union(path for path in loaded if path.endswith(".py"))
+    for path in project.left_out:
+        if os.path.isfile(path) and os.access(path, os.R_OK) and not needed.isdisjoint((path, os.path.realpath(path))):
+            raise _refuse_private(path)
+    return project
+
+
+def _refuse_private(path: str) -> ConfigurationError:
+    """Return the error for a private file without which no host could train."""
+    name = os.path.relpath(path)
+    line = find_key_line(os.path.basename(path), Path(path).read_bytes())
+    finding = f"{name} is a file for keys" if line is None else f"Line {line} of {name} seems to hold a key"
+    return ConfigurationError(
+        f"{finding}, and the hosts would need that file. Nothing was sent.",
+        f"Read the key from a variable, and name that with --env. To send the file, add --include {shlex.quote(name)}",
+    )
 
 
 def change_paths(project: Project, settings: Settings) -> Project:
@@ -204,7 +220,7 @@ def change_paths(project: Project, settings: Settings) -> Project:
         for name, file in current.listing.files.items()
         if name in project.listing.files or f"{file.path}/".startswith(added)
     }
-    return Project(current.tops, replace(current.listing, files=files))
+    return replace(current, listing=replace(current.listing, files=files))
 
 
 def list_top(top: Path, settings: Settings) -> Listing:
@@ -212,10 +228,9 @@ def list_top(top: Path, settings: Settings) -> Listing:
 
     Nothing is said about the project's own folder and the included paths, which :meth:`Project.describe` covers.
     """
-    listing = _list_quietly(top, settings)
+    listing = _list_quietly(top, settings, Exclusions(settings.exclude, top))
     project = Project(_list_tops(settings), Listing())
-    left_out = [path for path in listing.left_out if not project.holds(path)]
-    for sentence in _describe_keys(left_out, [path for path in listing.with_keys if not project.holds(path)]):
+    for sentence in _describe_private([path for path in listing.left_out if not project.holds(path)]):
         tell(sentence)
     return listing
 
@@ -225,26 +240,53 @@ def _list_tops(settings: Settings) -> tuple[Path, ...]:
     return (Path.cwd(), *(Path(os.path.abspath(os.path.expanduser(path))) for path in settings.include))
 
 
-def _list_quietly(top: Path, settings: Settings) -> Listing:
-    """List a file or folder of this computer for hosts, without excluded paths, key files and the mailbox."""
-    patterns = []
-    for pattern in filter(None, [*settings.exclude, find_directory(settings.mailbox)]):
-        if "/" not in pattern.rstrip("/"):
-            patterns.append(pattern.rstrip("/"))
-        elif os.path.abspath(pattern).startswith(f"{top}/"):
-            patterns.append(os.path.abspath(pattern).removeprefix(str(top)))
-    private = [settings.variables.get(name, "") for name in KEY_FILES]
-    loaded = settings.script.loaded_files if settings.script else None
-    return list_tree(top, f"{FILES}{top}", patterns, private, loaded=loaded, show=_make_progress(top))
+def _list_quietly(top: Path, settings: Settings, exclusions: Exclusions) -> Listing:
+    """List a file or folder of this computer for hosts, without excluded paths, files with keys and the mailbox."""
+    mailbox = f"{os.path.abspath(find_directory(settings.mailbox) or os.devnull)}/"
+    listing = list_tree(
+        top,
+        f"{FILES}{top}",
+        lambda path: exclusions.excludes(path) or path == mailbox,
+        [settings.variables.get(name, "") for name in KEY_FILES],
+        loaded=settings.script.loaded_files if settings.script else None,
+        show=_make_progress(top),
+    )
+    is_wanted_whole = top.is_file() or is_credential(top.name)  # a folder such as .aws is only named for its keys
+    return listing if is_wanted_whole else _withhold_keys(listing, settings)
 
 
-def _describe_keys(left_out: Sequence[str], with_keys: Sequence[str]) -> Iterator[str]:
-    """Yield the messages about the paths that stay here as private, and about those that are sent with a key."""
+def _withhold_keys(listing: Listing, settings: Settings) -> Listing:
+    """Return a listing in which the files with keys are left out."""
+
+    def find_kind(file: File) -> tuple[str, str]:
+        return os.path.dirname(file.path), os.path.splitext(file.path)[1]
+
+    def is_named(name: str) -> bool:
+        return any(os.fsencode(name) in text for text in list_own_texts(listing, settings))
+
+    counts = Counter(map(find_kind, listing.files.values()))
+    files = {}
+    left_out = list(listing.left_out)
+    for name, file in listing.files.items():
+        with suppress(OSError):  # it was deleted meanwhile
+            if has_key(file.path, file.content, alike=counts[find_kind(file)], is_named=is_named):
+                left_out.append(file.path)
+            else:
+                files[name] = file
+    return replace(listing, files=files, left_out=tuple(left_out))
+
+
+def list_own_texts(listing: Listing, settings: Settings) -> Iterable[bytes]:
+    """Return the texts in which the user names things: code, configurations, the command and the values of --env."""
+    sources = (file.content for file in listing.files.values() if file.content is not None)
+    return (*sources, *map(os.fsencode, [*settings.words, *settings.machine.env.values()]))
+
+
+def _describe_private(left_out: Sequence[str]) -> Iterator[str]:
+    """Yield the message about the paths that stay here as private, if there are any."""
     if names := [os.path.relpath(path) for path in dict.fromkeys(left_out)]:
         remedy = f"it, add --include {shlex.quote(names[0])}" if len(names) == 1 else "one, add --include PATH."
         yield f"Not sent, as private: {join_names(names, shown=8)}. If the script needs {remedy}"
-    if names := [os.path.relpath(path) for path in dict.fromkeys(with_keys)]:
-        yield f"Warning: hosts get what looks like a key in {join_names(names, shown=8)}."
 
 
 def _make_progress(top: Path) -> Callable[[int], None]:
@@ -261,14 +303,13 @@ def _make_progress(top: Path) -> Callable[[int], None]:
     return show
 
 
-def _find_scripts(words: list[str]) -> set[str]:
-    """Return the absolute paths of the scripts that a command names, and of the Python files that its shell scripts do.
+def _find_named_files(words: list[str]) -> set[str]:
+    """Return the absolute paths that a command names, and the Python files that its shell scripts do.
 
-    A shell script's other files don't count: it may well read one that has only keys.
+    A shell script's other files don't count: it may well read one with keys only if that exists.
     """
-    scripts = {path for path in _list_named_paths(" ".join(words)) if path.endswith(SCRIPTS)}
-    scripts.update(os.path.abspath(word) for word in words if word.endswith(SCRIPTS))  # with spaces
-    scripts.update(map(os.path.abspath, words[:1]))
+    scripts = _list_named_paths(" ".join(words))
+    scripts.update(os.path.abspath(_split_argument(word)[1]) for word in words)  # with spaces
     for script in [path for path in scripts if path.endswith(".sh") and os.path.isfile(path)]:
         with suppress(OSError):
             text = Path(script).read_text("utf-8", errors="replace")

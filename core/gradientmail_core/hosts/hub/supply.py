@@ -2,8 +2,8 @@
 
 Special cases (Hosts):
 
-* With ``--no-local``, download gated models to your computer first. A host may then ask for up to 32 repositories in
-  your cache, and the terminal shows each. A streamed dataset always needs the hub.
+* With ``--no-local``, download gated models to your computer first. A host gets those that your code, its
+  configurations or the command name. A streamed dataset always needs the hub.
 """
 
 import os
@@ -11,8 +11,9 @@ import re
 import shlex
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,8 +29,7 @@ from gradientmail_core.utils.number_formatting import format_bytes
 LARGEST_PIECE: Final = 1 << 25
 LATE_SECONDS: Final = 20.0
 """A host may reach a load in the middle of a training first. The script here gets this time to reach it, too."""
-MOST_NAMES: Final = 32
-"""With ``--no-local``, a host may ask for this many repositories. Scripts need a few, and a search needs many."""
+_NAME: Final = re.compile(rb"[\w.-]+(?:/[\w.-]+)?")
 _REPOSITORY: Final = re.compile(r"[a-z]+s--\w[\w.-]{0,200}", re.ASCII)
 _DATASET: Final = re.compile(r"\w[\w.-]{0,200}", re.ASCII)
 
@@ -102,8 +102,8 @@ class Question:
 class HubSupply:
     """Lends hosts the repositories that the script loads on this computer, or whose folders ``--include`` names.
 
-    With ``--no-local``, only the hosts' script can say what it loads. It then gets the repositories that it names, and
-    the terminal shows each. No host can list the cache, or have this computer ask the hub.
+    With ``--no-local``, no script runs here. A host then gets the repositories whose names stand in the project's
+    texts. No host can list the cache, or have this computer ask the hub.
 
     A question whose answer may still change gets ``must_wait``, and the host asks again. Any thread may call this.
 
@@ -112,6 +112,7 @@ class HubSupply:
         trains_here: Whether the script runs on this computer too.
         has_ended: Returns whether it has ended here.
         is_included: Returns whether the user has chosen to send a path.
+        texts: The project's code and configurations, and the command.
     """
 
     def __init__(
@@ -121,6 +122,7 @@ class HubSupply:
         trains_here: bool,
         has_ended: Callable[[], bool],
         is_included: Callable[[Path], bool],
+        texts: Iterable[bytes],
     ) -> None:
         self._hub_cache = cache.find_hub_cache(variables)
         self._datasets_cache = cache.find_datasets_cache(variables)
@@ -128,6 +130,7 @@ class HubSupply:
         self._trains_here = trains_here
         self._has_ended = has_ended
         self._is_included = is_included
+        self._texts = texts
         self._commits: dict[tuple[str, str], str] = {}
         self._hosts: list[Borrower] = []
         self._lock = threading.Lock()
@@ -175,13 +178,18 @@ class HubSupply:
         """Return the folder of the repository, if the host may have it."""
         if use := self._loads.uses.get(question.repository):
             return use.folder
-        return self._allow(question.host, self._hub_cache / question.repository)
+        return self._allow(self._hub_cache / question.repository)
 
-    def _allow(self, host: Borrower, folder: Path) -> Path | None:
+    def _allow(self, folder: Path) -> Path | None:
         """Return a folder that the script hasn't used on this computer, if the host may have it all the same."""
-        host.asked_at.setdefault(folder.name, time.monotonic())
-        may_choose = not self._trains_here and folder.name in list(host.asked_at)[:MOST_NAMES]
-        return folder if may_choose or self._is_included(folder) else None
+        title = re.sub(r"^[a-z]+s--", "", folder.name)
+        is_named = not self._trains_here and _simplify(title.encode()) in self._names
+        return folder if is_named or self._is_included(folder) else None
+
+    @cached_property
+    def _names(self) -> set[bytes]:
+        """All that looks like a repository's name in the project's texts, simplified."""
+        return {_simplify(name) for text in self._texts for name in set(_NAME.findall(text))}
 
     def _may_come_late(self, host: Borrower, name: str) -> bool:
         """Return whether the script here may still ask for a repository or dataset that the host has asked for."""
@@ -250,7 +258,7 @@ class HubSupply:
             return noted
         if not _DATASET.fullmatch(name) or not (self._loads.is_training or self._has_ended()):
             return None
-        dataset = self._loads.datasets.get(name) or self._allow(question.host, self._datasets_cache / name)
+        dataset = self._loads.datasets.get(name) or self._allow(self._datasets_cache / name)
         commit = None
         if question.revision != "main":
             commit = cache.read_commit(self._hub_cache / question.repository, question.revision) or question.revision
@@ -287,13 +295,19 @@ class HubSupply:
         """Tell the user that the host has a repository neither from the hub nor from here, and what to do."""
         name = str(question.fields.get("dataset", question.repository))
         folder = (self._datasets_cache if _is_prepared(question) else self._hub_cache) / name
-        is_lent = not self._trains_here or name in (*self._loads.uses, *self._loads.datasets)
+        is_lent = self._allow(folder) or name in (*self._loads.uses, *self._loads.datasets)
         if _DATASET.fullmatch(name) and folder.is_dir() and not is_lent:
-            reason = f"the script hasn't loaded it here. To send it, add --include {shlex.quote(str(folder))}"
+            obstacle = "the script hasn't loaded it here" if self._trains_here else "your project doesn't name it"
+            reason = f"{obstacle}. To send it, add --include {shlex.quote(str(folder))}"
         else:
             reason = f"this computer's cache lacks it. First {_advise_download(question)}"
         question.host.say_once(f"can't download {question.title}, and {reason}")
         return {}
+
+
+def _simplify(name: bytes) -> bytes:
+    """Return what a repository's name has in common with the names of its folders in both caches."""
+    return re.sub(rb"[^a-z0-9]", b"", name.lower())
 
 
 def _is_prepared(question: Question) -> bool:

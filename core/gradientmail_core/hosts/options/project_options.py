@@ -6,6 +6,7 @@ Special cases (Hosts):
   and replace its other values. With ``on = ["gpu-2"]`` there, ``gradientmail run`` needs no flag.
 """
 
+import difflib
 import os
 import tomllib
 from collections.abc import Mapping
@@ -14,9 +15,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.hosts.files.exclusions import move_pattern, split_patterns
 from gradientmail_core.hosts.options.host_request import HostRequest, add_options, parse_script_request
 from gradientmail_core.hosts.options.settings import MachineSettings
 from gradientmail_core.script_hosts.hosts import Hosts
+from gradientmail_core.utils.user_text import read_saved_text
 
 FILE: Final = "pyproject.toml"
 TABLE: Final = "[tool.gradientmail]"
@@ -58,7 +61,7 @@ def add_project_options(request: HostRequest, environment: Mapping[str, str]) ->
         return os.path.normpath(path.parent / os.path.expanduser(relative))
 
     include = [rebase(included) for included in project.include]
-    exclude = [_anchor(rebase(pattern)) if "/" in pattern.strip("/") else pattern for pattern in project.exclude]
+    exclude = [move_pattern(pattern, path.parent) for pattern in split_patterns(project.exclude)]
     for included in include:
         if not os.path.exists(included):
             raise ConfigurationError(
@@ -74,35 +77,39 @@ def add_project_options(request: HostRequest, environment: Mapping[str, str]) ->
     return replace(combined, machine=machine)
 
 
-def _anchor(path: str) -> str:
-    """Return a path in a form that ``--exclude`` can't take for a plain name, which would match in every folder."""
-    return path if os.path.isabs(path) else f"./{path}"
-
-
 def _find_table() -> tuple[Path, dict[str, Any]]:
     """Return the relative path of the nearest ``pyproject.toml`` from the current folder upward, and its table.
 
     The table is empty if there is no such file, or it has none.
 
     Raises:
-        ConfigurationError: If the file mentions the table, and can't be parsed.
+        ConfigurationError: If the file mentions the table and can't be parsed, or the table's name is misspelled.
     """
     found = next((folder / FILE for folder in (Path.cwd(), *Path.cwd().parents) if os.path.isfile(folder / FILE)), None)
     if found is None or not os.access(found, os.R_OK):
         return Path(FILE), {}
     path = Path(os.path.relpath(found))
-    text = found.read_text("utf-8-sig", errors="replace")
     try:
-        tools = tomllib.loads(text).get("tool", {})
-    except tomllib.TOMLDecodeError as error:
-        if "tool.gradientmail" not in text:
+        document = tomllib.loads(read_saved_text(found))
+    except ValueError as error:
+        if b"gradientmail" not in found.read_bytes().lower():
             return path, {}
         raise ConfigurationError(f"{path} isn't valid TOML: {error}.", "Mend that line.") from error
 
-    table = tools.get("gradientmail", {}) if isinstance(tools, dict) else {}
+    tables = [name for name, value in document.items() if isinstance(value, dict)]
+    tables += [f"{outer}.{name}" for outer in tables if _resembles(outer, "tool") for name in document[outer]]
+    for name in tables:
+        if name != "tool.gradientmail" and _resembles(name.rpartition(".")[2], "gradientmail"):
+            raise ConfigurationError(f"{path} has the table [{name}], which nothing reads.", f"Write {TABLE}.")
+    table = document["tool"]["gradientmail"] if "tool.gradientmail" in tables else {}
     if not isinstance(table, dict):
         raise ConfigurationError(f"In {path}, tool.gradientmail isn't a table.", f"Write its options below {TABLE}.")
     return path, {key.replace("_", "-"): value for key, value in table.items()}
+
+
+def _resembles(name: str, right_name: str) -> bool:
+    """Return whether a name is the right one, or that with a longer ending, other capitals or a typing error."""
+    return name.lower().startswith(right_name) or bool(difflib.get_close_matches(name.lower(), [right_name], cutoff=0.8))
 
 
 def _parse(table: Mapping[str, Any], path: Path, environment: Mapping[str, str]) -> HostRequest:

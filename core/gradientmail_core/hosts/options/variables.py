@@ -32,7 +32,7 @@ from gradientmail_core.mailbox.urls import (
     parse_s3_url,
 )
 from gradientmail_core.utils.launch_environment import START
-from gradientmail_core.utils.user_text import ENV_PREFIX, clean_text
+from gradientmail_core.utils.user_text import ENV_PREFIX, clean_text, read_variable
 
 OF_THIS_MACHINE: Final = tuple(
     ENV_PREFIX + name for name in ("MAILBOX", "NODE", "ROLE", "THREADS", "PREEMPTION_FILE", "SECRET")
@@ -48,6 +48,8 @@ _NOT_OF_TRAINING: Final = re.compile(
 _S3: Final = re.compile(r"AWS_(ENDPOINT_URL(_S3)?|(DEFAULT_)?REGION|EC2_METADATA_DISABLED)$")
 _AZURE: Final = re.compile(r"AZURE_(STORAGE_\w+|CLIENT_ID|CLIENT_SECRET|TENANT_ID)$")
 _GOOGLE: Final = re.compile(r"GOOGLE_(SERVICE_ACCOUNT_KEY|CLOUD_PROJECT)$|STORAGE_EMULATOR_HOST$")
+_AWS_CHOICES: Final = ("AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_SHARED_CREDENTIALS_FILE")
+"""With one of these, the user has chosen the key. Without, it is the default one, which may open a whole account."""
 _OWN_ROLES: Final = ("iam-role", "container-role")
 """Keys from these sources belong to this machine, and expire within hours. A host uses its own role."""
 
@@ -58,10 +60,12 @@ class Credentials(NamedTuple):
     Attributes:
         variables: Environment variables, by name.
         files: The contents of key files, by the name of the variable that must point to each file.
+        remedy: How to choose a key for the hosts, if the bucket needs one and the user has chosen none.
     """
 
     variables: dict[str, str]
     files: dict[str, str]
+    remedy: str | None = None
 
 
 def parse_env_options(texts: Sequence[str], environment: Mapping[str, str]) -> dict[str, str]:
@@ -118,12 +122,16 @@ def list_withheld(environment: Iterable[str], left_out: Sequence[str]) -> list[s
 
 
 def collect_credentials(url: str, environment: Mapping[str, str]) -> Credentials:
-    """Return this computer's credentials for the mailbox at ``url``, and the run's secret, to send them to a host."""
+    """Return the credentials that the user has chosen for the mailbox at ``url``, and the run's secret, for a host."""
     scheme = find_scheme(url)
     variables: dict[str, str] = {}
     paths: dict[str, str] = {}
+    remedy = None
     if scheme in S3_URL_PARSERS:
-        variables, paths = _read_aws_profile()
+        is_chosen = any(read_variable(name, environment) for name in _AWS_CHOICES)
+        variables, paths = _read_aws_profile(with_key=is_chosen)
+        if not is_chosen:
+            remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a profile with AWS_PROFILE"
         variables |= _select(_S3, environment) | find_profile_variables(url, environment)
         if scheme == "s3" and parse_s3_url(url).endpoint_url is None and not read_endpoint_variable(variables):
             variables["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"] = "true"  # a host's own profile may name another store
@@ -134,17 +142,18 @@ def collect_credentials(url: str, environment: Mapping[str, str]) -> Credentials
         from gradientmail_core.mailbox.objectstore.google_credentials import GCLOUD_FILE, VARIABLE
 
         variables = _select(_GOOGLE, environment)
-        paths = {name: environment.get(name, "") for name in ("SSL_CERT_FILE", "GOOGLE_SERVICE_ACCOUNT")}
-        paths[VARIABLE] = environment.get(VARIABLE, GCLOUD_FILE)
+        paths = {name: environment.get(name, "") for name in ("SSL_CERT_FILE", "GOOGLE_SERVICE_ACCOUNT", VARIABLE)}
+        if not (paths[VARIABLE] or paths["GOOGLE_SERVICE_ACCOUNT"] or "GOOGLE_SERVICE_ACCOUNT_KEY" in variables):
+            remedy = f"set {VARIABLE} to a key's file, or to your login's, {GCLOUD_FILE}"
 
     paths = {name: os.path.expanduser(clean_text(path)) for name, path in paths.items()}
     files = {name: Path(path).read_text("utf-8") for name, path in paths.items() if os.path.isfile(path)}
     if secret := read_literal_secret(None, environment):
         files[ENV_PREFIX + "SECRET"] = secret
-    return Credentials(variables, files)
+    return Credentials(variables, files, remedy)
 
 
-def _read_aws_profile() -> tuple[dict[str, str], dict[str, str]]:
+def _read_aws_profile(*, with_key: bool) -> tuple[dict[str, str], dict[str, str]]:
     """Return the AWS key and region that are in use here, so that the file with all profiles needn't be sent.
 
     The key of this machine's own role is left out.
@@ -156,7 +165,7 @@ def _read_aws_profile() -> tuple[dict[str, str], dict[str, str]]:
 
     session = Session()
     variables = {"AWS_DEFAULT_REGION": session.get_config_variable("region")}
-    credentials = session.get_credentials()
+    credentials = session.get_credentials() if with_key else None
     if credentials is not None and credentials.method not in _OWN_ROLES:
         key = credentials.get_frozen_credentials()
         variables["AWS_ACCESS_KEY_ID"] = key.access_key

@@ -94,6 +94,7 @@ class S3Mailbox(ObjectMailbox):
             location.prefix,
             max_concurrency=location.max_concurrency,
             credentials=credentials,
+            bucket_address=location.web_address,
         )
 
 
@@ -114,13 +115,17 @@ def open_object_store(url: str) -> ObjectMailbox:
     prefix = "/".join(parts.path)
     plain_url = f"{parts.scheme}://{parts.host}/{prefix}".rstrip("/")
     connect = partial(_open_transport, parts)
-    return ObjectMailbox(connect(), plain_url, prefix, max_concurrency=MAX_CONCURRENCY, reopen=connect)
+    server_url = _find_server_url(parts)
+    address = server_url and f"{server_url.rstrip('/')}/{parts.host}"
+    return ObjectMailbox(
+        connect(), plain_url, prefix, max_concurrency=MAX_CONCURRENCY, reopen=connect, bucket_address=address
+    )
 
 
 def _find_server_url(url: StoreUrl) -> str | None:
-    """Return an HTTP address of a Google or Azure store, for reading its clock. None if there is no known one."""
+    """Return an HTTP address of a Google or Azure store, for requests without keys. None if there is no known one."""
     if url.scheme in GOOGLE_SCHEMES:
-        return "https://storage.googleapis.com/"
+        return read_variable("STORAGE_EMULATOR_HOST") or "https://storage.googleapis.com/"
     if url.scheme in AZURE_SCHEMES:
         account = _find_azure_account(url)
         return url.query.get("endpoint_url") or (f"https://{account}.blob.core.windows.net/" if account else None)

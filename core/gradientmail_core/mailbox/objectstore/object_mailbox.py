@@ -10,6 +10,7 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
+from urllib.parse import quote
 
 from gradientmail_core.errors import MailboxError
 from gradientmail_core.mailbox.base import (
@@ -103,6 +104,7 @@ class ObjectMailbox:
         max_concurrency: The most requests at the same time.
         credentials: Supplies and renews the credentials. None if the client library finds its own.
         reopen: Makes a new transport after a refusal, because such a library reads its credentials only once.
+        bucket_address: The HTTP address at which anybody could read the bucket, if it were public.
     """
 
     def __init__(
@@ -114,10 +116,12 @@ class ObjectMailbox:
         max_concurrency: int,
         credentials: CredentialSource | None = None,
         reopen: Callable[[], Transport] | None = None,
+        bucket_address: str | None = None,
     ) -> None:
         self._transport = transport
         self._url = url
         self._root = f"{prefix}/" if prefix else ""
+        self.web_address = bucket_address and f"{bucket_address}/{quote(self._root)}"
         self._slots = asyncio.Semaphore(max_concurrency)
         self._credentials = credentials
         self._reopen = reopen

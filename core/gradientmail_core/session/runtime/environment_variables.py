@@ -57,6 +57,7 @@ _ENV_ARGUMENTS: Final = (
     "preemption_file",
     "split_work",
     "join_anyway",
+    "allow_public",
     "resume",
     "continue_previous",
     "min_nodes",

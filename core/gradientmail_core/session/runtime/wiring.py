@@ -21,6 +21,9 @@ from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.base import SupportsNotices
 from gradientmail_core.mailbox.prices import AZURE, BYTES_PER_GB, GCS, OWN_STORE, S3, Prices, find_prices
+from gradientmail_core.mailbox.base import find_web_address
+from gradientmail_core.mailbox.public_access import ALLOW_PUBLIC, check_private
+from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -171,7 +174,7 @@ def make_host(
     """Return the :class:`Host` of this process: its identity in the run, its clock, callbacks and mailbox.
 
     The mailbox is wrapped so that it retries failed requests, follows the conversion of an old run, and signs its
-    objects if there is a secret.
+    objects if there is a secret. It writes nothing unencrypted into a public bucket.
 
     Args:
         outer: The mailbox of which ``mailbox`` may be a folder.
@@ -185,10 +188,19 @@ def make_host(
     policy = RetryPolicy(connect_timeout=CONNECT_SECONDS, postpones_deletes=True)
     access = find_access((outer or mailbox).url)
     guard = RunGuard(store, clock, timeouts)
+    may_be_public = find_web_address(mailbox) is not None and not read_switch(ALLOW_PUBLIC, os.environ)
+
+    async def check_write(verb: str, key: str) -> None:
+        if may_be_public and verb != "delete":
+            is_encrypted = isinstance(protected, ProtectedMailbox) and await protected.is_encrypted()
+            if not is_encrypted:
+                await check_private(outer or mailbox)
+        await guard.check(verb, key)
+
     return Host(
         node=node,
         incarnation=secrets.token_hex(8),
-        mailbox=RetryingMailbox(store, clock, entropy, emit, policy, access, before_write=guard.check),
+        mailbox=RetryingMailbox(store, clock, entropy, emit, policy, access, before_write=check_write),
         guard=guard,
         outer=outer,
         notifier=protected if isinstance(protected, SupportsNotices) else None,

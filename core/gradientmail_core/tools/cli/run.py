@@ -42,10 +42,6 @@ from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 
 EXAMPLE: Final = "gradientmail run s3://my-bucket/run-1 -- python train.py"
 HOSTS: Final = "Hosts"
-PUBLIC_BUCKET: Final = (
-    "Hugging Face buckets are public by default, and anyone can then download your model. Check that this one is "
-    "private, or pass --secret and --encrypt."
-)
 
 
 def share_command(
@@ -103,7 +99,7 @@ def share_command(
         no_local: Don't train on this computer. What the script saves is fetched from a host.
         python: The folder or the Python of an environment on the hosts. It is used instead of your packages.
         include: Also send this file or folder.
-        exclude: Don't send the files or folders of this name or path, such as wandb or '*.ckpt'.
+        exclude: Don't send what matches this line of a .gitignore, such as wandb or '*.ckpt'.
         env: Give the hosts this variable, such as HF_TOKEN. NAME=VALUE sets it only there.
         skip_package: Don't install this package on the hosts.
         host_folder: Where the hosts keep what they get. By default ~/.gradientmail.
@@ -207,8 +203,6 @@ def share_command(
         read_variable(ENV_PREFIX + "SYNCER", environment),
     )
     splits_work = choose_splitting(split_work, obstacle, _print_notice)
-    if find_scheme(mailbox) == "hf" and not encrypt:
-        _print_notice(PUBLIC_BUCKET)
     launch_settings = Settings(
         words, environment, request.machine, hosts, not no_local, request.include, request.exclude
     )
