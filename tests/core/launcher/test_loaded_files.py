@@ -44,6 +44,20 @@ LOAD = "import losses; open('config.json').read()\n"
 EDIT = f"edit(*{FILES})\n"
 
 
+def test_settings_that_the_script_has_written_itself_do_not_describe_it(tmp_path):
+    program = """
+import gradientmail_core
+started_at = time.time()
+open("config.json").read()
+edit("config.json")
+pathlib.Path("meta.yaml").write_text(str(started_at))
+open("meta.yaml").read()
+from gradientmail_core.session.trainings.command_line import describe_command
+print("versions:", *describe_command(sys.argv, started_at).configurations, end=";")
+"""
+    assert run(tmp_path, program) == ["config.json"]
+
+
 @pytest.mark.parametrize(
     ("program", "versions"),
     [

@@ -68,17 +68,28 @@ def describe_command(
         with suppress(OSError):
             source = read_as_loaded(path)
             code[name] = secrets.token_hex(6) if source is None else digest_bytes(source)  # unknown equals nothing
-    return Command(options, code, str(batch), paths, configurations=_digest_configurations(words))
+    return Command(options, code, str(batch), paths, configurations=_digest_configurations(words, started_at))
 
 
-def _digest_configurations(words: Sequence[str]) -> dict[str, str]:
-    """Return digests of the project's files of settings that this process has read, unless its ``words`` name them."""
+def _digest_configurations(words: Sequence[str], started_at: float) -> dict[str, str]:
+    """Return digests of the project's files of settings that this process has read, unless its ``words`` name them.
+
+    Files that were written after ``started_at`` and then read are the script's own, such as a tracker's or a cache's.
+    """
+
+    def is_own(path: str, content: bytes) -> bool:
+        try:
+            return os.path.getmtime(path) >= started_at and Path(path).read_bytes() == content
+        except OSError:  # a temporary file
+            return True
+
     named = {os.path.realpath(word.rpartition("=")[2]) for word in words if word.isprintable()}
     project = os.path.join(os.path.realpath(os.getcwd()), "")
     digests = {
         path.removeprefix(project): digest_bytes(content)
         for path, content in sorted(LOADED_FILES.versions.copy().items())
         if content is not None and path.startswith(project) and path not in named and not path.endswith(".py")
+        if not is_own(path, content)
     }
     return dict([item for item in digests.items() if not item[0].startswith(".")][:MAX_CONFIGURATIONS])
 

@@ -97,7 +97,7 @@ class Comparison:
         return [TRAINER] if self._is_mixed else names
 
     def compare_configurations(self) -> list[str]:
-        """Return the changed files of settings that the script opens by itself. It may also have written them."""
+        """Return the changed files of settings that the script opens by itself."""
         return compare_values(self._here.command.configurations, self._there.command.configurations)
 
     def compare_options(self) -> Iterator[str]:
