@@ -58,6 +58,8 @@ def export(model: CommittedModel, folder: Path, config: Path | None = None) -> N
         if (config / _ADAPTER_CONFIG).is_file():
             _write_adapters(tensors, folder, config)
         else:
+            for name, values in model.buffers.items():
+                tensors[name.removeprefix(f"{model.attribute}.")] = torch.from_numpy(values)
             _build_model(tensors, config).save_pretrained(folder)
         _copy_other_files(config, folder)
     except (OSError, ValueError, AttributeError, SafetensorError) as error:

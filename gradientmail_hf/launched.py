@@ -4,7 +4,7 @@ from transformers import Trainer
 
 from gradientmail_hf.callback import GradientMailCallback
 from gradientmail_hf.internals import Method
-from gradientmail_hf.trainer_patches import get_run
+from gradientmail_hf.trainer_patches import get_run, with_summary_loss
 
 
 def has_callback(trainer: Trainer) -> bool:
@@ -20,7 +20,8 @@ def train(original_train: Method, trainer: Trainer, /, *args: object, **kwargs: 
     """
     if not has_callback(trainer):
         GradientMailCallback().attach(trainer)
-        original_train = get_run(trainer).abort_on_exception(original_train)  # attaching covers only later calls
+        # Attaching covers only later calls.
+        original_train = with_summary_loss(get_run(trainer).abort_on_exception(original_train))
     for callback in list(trainer.callback_handler.callbacks):
         if isinstance(callback, GradientMailCallback):
             callback.attach(trainer)  # after add_callback, it would attach itself too late to adapt the accumulation

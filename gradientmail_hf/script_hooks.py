@@ -10,7 +10,6 @@ from typing import Final
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_callback import ExportableState
 
-from gradientmail_core import ConfigurationError
 from gradientmail_core.plugin import TrainerOptions
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
@@ -30,10 +29,6 @@ _KNOWN_PREFIXES: Final = (
 _TRAINER_PREFIXES: Final = (*_KNOWN_PREFIXES, "trl.")
 _PERIODIC_CALLBACKS: Final = ("syncrefmodel", "lisa", "dynamiclayeractivation")
 """TRL's reference model and LISA's layers depend on the last periods. These callbacks write no trained weights."""
-_RELORA: Final = (
-    "ReLoRA folds each machine's own adapter into its frozen weights, so several machines would train different models."
-)
-_RELORA_REMEDY: Final = "Use plain LoRA with a higher rank, or train on one machine."
 
 
 def find_script_hooks(trainer: Trainer) -> list[str]:
@@ -42,7 +37,16 @@ def find_script_hooks(trainer: Trainer) -> list[str]:
     methods = ("evaluate", "evaluation_loop", "log", EVALUATE, FINISH_STEP)
     if any(overrides(trainer, name, _TRAINER_PREFIXES) for name in methods):
         owners.append(trainer)
+    if (evaluator := getattr(trainer, "evaluator", None)) is not None:  # that of sentence-transformers writes files
+        owners.append(evaluator)
     return [type(owner).__name__ for owner in owners]
+
+
+def find_obstacle(trainer: Trainer) -> str:
+    """Return why only one machine can train with the trainer's callbacks, and what to change; else an empty text."""
+    if any("relora" in type(callback).__name__.lower() for callback in _list_other_callbacks(trainer)):
+        return "ReLoRA would fold another adapter into each machine's frozen weights. To share the job, use plain LoRA."
+    return ""
 
 
 def find_start_hooks(trainer: Trainer) -> list[TrainerCallback]:
@@ -162,20 +166,15 @@ class ScriptHooks(StepHooks):
         shown_step: The ``global_step`` that the next training step sees.
     """
 
-    def __init__(self, trainer: Trainer, tell: Callable[[str], None]) -> None:
-        super().__init__(cache(tell))
+    def __init__(self, trainer: Trainer, tell: Callable[[str], None], keep_alone: Callable[[str], None]) -> None:
+        super().__init__(cache(tell), keep_alone)
         self._trainer = trainer
         self._seen_step = trainer.state.global_step
         conditions = find_conditions(trainer.training_step)
         for callback in _find_script_callbacks(trainer, "on_pre_optimizer_step"):
             conditions += find_conditions(callback.on_pre_optimizer_step, trainer.args, trainer.state)
-        self.missed = MissedSteps(conditions, self._tell, self._seen_step)
+        self.missed = MissedSteps(conditions, self.report_missed, self._seen_step)
         self.shown_step = self._seen_step
-        self._has_relora = any(
-            "relora" in type(callback).__name__.lower() for callback in _list_other_callbacks(trainer)
-        )
-        if self._has_relora:
-            tell(f"{_RELORA} {_RELORA_REMEDY}")
 
     def prepare(self, hook: str, *, is_followed: bool) -> None:
         """Adjust the other callbacks right before they get the event ``hook``, until :meth:`release`.
@@ -189,7 +188,6 @@ class ScriptHooks(StepHooks):
         """
         self.release()
         if is_followed:
-            self._refuse_relora()
             self.tolerate(_find_script_callbacks(self._trainer, hook), hook)
         if hook in _STEP_HOOKS:
             self.show_once(_list_other_callbacks(self._trainer), hook, self._trainer.state.global_step)
@@ -211,7 +209,6 @@ class ScriptHooks(StepHooks):
         state = trainer.state
         if state.global_step <= self._seen_step:
             return
-        self._refuse_relora()
 
         calls = []
         for callback in _list_other_callbacks(trainer):
@@ -225,7 +222,7 @@ class ScriptHooks(StepHooks):
                     if is_periodic:
                         steps = find_last_periodic_steps(conditions, missed)
                     else:
-                        steps = find_switches(conditions, missed, self._tell)
+                        steps = find_switches(conditions, missed, self.report_missed)
                     # The first item orders the calls: on_step_end comes before the next step's hooks.
                     calls += [(step - shift / 2, step, method) for step in steps]
         self._seen_step = state.global_step
@@ -233,8 +230,3 @@ class ScriptHooks(StepHooks):
         for _, step, method in sorted(calls, key=lambda call: call[0]):
             with replacing(state, global_step=step):
                 method(trainer.args, state, TrainerControl(), **parts)
-
-    def _refuse_relora(self) -> None:
-        """Raise :class:`ConfigurationError` if the trainer has a ReLoRA callback, which works on one machine only."""
-        if self._has_relora:
-            raise ConfigurationError(_RELORA, _RELORA_REMEDY)

@@ -14,8 +14,10 @@ from gradientmail_core.adapters.data.loader_source import describe_loader, find_
 from gradientmail_core.adapters.data.piece_weights import PieceWeights, scale_loss
 from gradientmail_core.adapters.torch.loss_graph import read_terms
 from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.memory_shortage import count_halvings, report_shortage, shrink_batch, warn_launcher
+from gradientmail_core.plugin.attributes import do_nothing, replacing
+from gradientmail_core.plugin.memory_shortage import count_halvings, report_shortage, shrink_batch
+from gradientmail_core.plugin.torch import TorchAccess
+from gradientmail_core.plugin.torch_trial import TorchTrial
 from gradientmail_core.protocol.step_shape import StepShape
 from gradientmail_hf.internals import COMPLETIONS, Method, find_module
 
@@ -37,19 +39,20 @@ class SmallBatches:
         trainer: The trainer that is about to train.
         loader: Its training loader.
         shape: This machine's step.
-        tell: Shows a warning.
 
     Attributes:
         cutter: For the source of the batches; None for a trainer that generates.
     """
 
-    def __init__(self, trainer: Trainer, loader: object, shape: StepShape, tell: Callable[[str], None]) -> None:
+    def __init__(self, trainer: Trainer, loader: object, shape: StepShape) -> None:
         self._trainer = trainer
         self._generated_batch = shape.batch if shape.rounds and find_indexed(loader) is not None else 0
         batch = describe_loader(loader, 0, 1, 1).batch
         self._cutter = BatchCutter(count_halvings("training"), batch, max(trainer.args.n_gpu, 1))
         self.cutter = None if hasattr(trainer, COMPLETIONS) else self._cutter
-        self._weights = PieceWeights(self._cutter, find_module(trainer), partial(warn_launcher, tell))
+        self._weights = PieceWeights(self._cutter, find_module(trainer))
+        self._loader = find_indexed(loader)
+        self._batch = shape.batch
 
     @property
     def batch(self) -> int:
@@ -63,10 +66,42 @@ class SmallBatches:
             yield list(batches)
             return
         trainer = self._trainer
-        with replacing(trainer, training_step=partial(self._train_piece, trainer.training_step)):
+        with replacing(trainer, training_step=partial(self._train_piece, self._weights, trainer.training_step)):
             yield list(self._weights.follow(batches))
 
-    def _train_piece(self, training_step: Method, *args: Any, **kwargs: Any) -> object:
+    def make_trial(self, access: TorchAccess) -> TorchTrial | None:
+        """Return the object that repeats the trainer's step; None for a stream, or a step that can't be repeated."""
+        args = self._trainer.args
+        loader = self._loader
+        updates_in_backward = "lomo" in str(args.optim).lower()
+        if (
+            self.cutter is None
+            or loader is None
+            or loader.batch_sampler is None
+            or args.n_gpu > 1
+            or updates_in_backward
+        ):
+            return None
+        return TorchTrial(access, loader, self._train_trial, self._weights, self._batch)
+
+    def _train_trial(self, pieces: list[object], weights: PieceWeights, backward: Callable[[Tensor], None]) -> None:
+        """Train the ``pieces`` of one batch with the trainer's own methods, as if that batch were a whole step."""
+        trainer = self._trainer
+        stock = type(trainer)  # the wrappers on the trainer itself count samples
+        with (
+            replacing(trainer, current_gradient_accumulation_steps=len(pieces), log=do_nothing),
+            replacing(trainer.args, gradient_accumulation_steps=len(pieces)),
+            replacing(trainer.accelerator, backward=lambda loss, **_: backward(loss)),
+            replacing(trainer.optimizer, train=do_nothing),
+        ):
+            _, items = stock.get_batch_samples(trainer, iter(pieces), len(pieces), trainer.args.device)
+            step: Method = partial(stock.training_step, trainer)
+            if len(pieces) > 1:
+                step = partial(self._train_piece, weights, step)
+            for piece in weights.follow(iter(pieces)):
+                step(trainer.model, piece, items)
+
+    def _train_piece(self, weights: PieceWeights, training_step: Method, *args: Any, **kwargs: Any) -> object:
         """Run the trainer's ``training_step``, and weight the loss that it differentiates, and the one that it logs."""
         accelerator = self._trainer.accelerator
         original_backward = accelerator.backward
@@ -76,16 +111,16 @@ class SmallBatches:
         def backward(loss: Tensor, **options: object) -> None:
             nonlocal factor
             if factor is None:
-                factor = self._find_factor(loss, step_items)
+                factor = self._find_factor(weights, loss, step_items)
             original_backward(scale_loss(loss, factor), **options)
 
         with replacing(accelerator, backward=backward):
             loss = training_step(*args, **kwargs)
         if factor is None:
-            self._weights.skip()
+            weights.skip()
         return scale_loss(loss, factor) if factor is not None and isinstance(loss, Tensor) else loss
 
-    def _find_factor(self, loss: Tensor, step_items: Tensor | int | None) -> float:
+    def _find_factor(self, weights: PieceWeights, loss: Tensor, step_items: Tensor | int | None) -> float:
         """Return the factor that gives a piece's ``loss`` the weight that its samples have without cutting.
 
         Args:
@@ -93,9 +128,9 @@ class SmallBatches:
             step_items: The trainer's count of labels in the whole step, which it offers to the loss.
         """
         trainer = self._trainer
-        self._weights.check_samples(loss, _name_pairing_loss(trainer))
-        batches = len(self._cutter.sizes) or 1
-        pieces = sum(map(len, self._cutter.sizes)) or 1
+        weights.check_samples(loss, _name_pairing_loss(trainer))
+        batches = len(weights.cutter.sizes) or 1
+        pieces = sum(map(len, weights.cutter.sizes)) or 1
 
         # Where the loss was averaged over the pieces, it would have been over the batches.
         terms = read_terms(loss)
@@ -103,7 +138,7 @@ class SmallBatches:
         is_divided = all(len(term.divisors) >= least_divisors and term.divisors[0].equals(pieces) for term in terms)
         if is_divided:
             terms = [replace(term, divisors=term.divisors[1:]) for term in terms]
-            return self._weights.find_share(terms).factor * pieces / batches
+            return weights.find_share(terms).factor * pieces / batches
 
         # A mean over the whole step's labels is right as it is. Where the graph shows nothing, trust the trainer.
         if step_items is not None:
@@ -111,9 +146,9 @@ class SmallBatches:
             divisors = [divisor for term in terms if not term.is_mean for divisor in term.divisors]
             is_hidden = trainer.args.n_gpu > 1 or any(term.is_opaque for term in terms)
             if is_hidden or any(divisor.equals(items) for divisor in divisors):
-                self._weights.skip()
+                weights.skip()
                 return 1.0
-        share = self._weights.find_share(terms)
+        share = weights.find_share(terms)
         return share.factor if share.is_mean else 1.0
 
 

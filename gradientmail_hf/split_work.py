@@ -39,6 +39,7 @@ from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
 from gradientmail_hf.script_hooks import (
     ScriptHooks,
     evaluates_in_epoch_hook,
+    find_obstacle,
     find_script_hooks,
     find_step_owners,
     has_end_hooks,
@@ -78,11 +79,11 @@ class TrainerJob(JobLoop):
         self._own_shape, self._job_shape = find_shapes(trainer, self._loader)
         self._job = Job(state.max_steps, self._own_shape.epoch_steps, count_dataset(self._loader))
         self._completions = Completions(trainer)
-        self.small_batches = SmallBatches(trainer, self._loader, self._own_shape, access.tell)
+        self.small_batches = SmallBatches(trainer, self._loader, self._own_shape)
         self._schedules = TrainerSchedules(
             partial(find_stepped_schedulers, trainer), partial(skip_schedules, trainer), state.global_step
         )
-        self.hooks = ScriptHooks(trainer, access.tell)
+        self.hooks = ScriptHooks(trainer, access.tell, self.keep_alone)
         self.log = TrainerLog(trainer, self._job.samples)
         self._sums = OwnSums(find_step_owners(trainer), access.tell, _SUM_REMEDY, LIBRARY_SUMS)
         self._started_at = time.time()
@@ -121,6 +122,8 @@ class TrainerJob(JobLoop):
             saving=saving,
             block_steps=self._completions.steps,
             profile=profile_trainer([self._parts["optimizer"]], schedulers, args.max_grad_norm, self._job.steps),
+            trial=self.small_batches.make_trial(self._access),
+            obstacle=find_obstacle(self._trainer) or self.hooks.missed.find_obstacle(),
         )
 
     def adopt(self) -> None:

@@ -143,6 +143,10 @@ class HfAccess(TorchAccess):
         """Return the trainer's training loader."""
         return self.parts["train_dataloader"]
 
+    def list_step_owners(self) -> list[object]:
+        """Return the objects whose attributes a training step may read or change."""
+        return [*super().list_step_owners(), self._trainer, self._trainer.state, self._trainer.control]
+
     def make_past(self) -> TrainerPast:
         """Return the object that passes a checkpoint's best model and early stopping state on to other machines."""
         return TrainerPast(self._trainer)

@@ -76,7 +76,7 @@ class TrainerPatches:
         wrap_method(trainer.callback_handler, "on_train_begin", self._wrap_first_hooks)
         wrap_method(trainer.callback_handler, "on_train_end", self._wrap_last_hooks)
         wrap_method(trainer.callback_handler, "on_log", self._wrap_log)
-        wrap_method(trainer, "train", _with_summary_loss)
+        wrap_method(trainer, "train", with_summary_loss)
         wrap_method(trainer, internals.FINISH_STEP, _with_last_grad_norm)
         fit_steps(trainer, callback, self._run.training)
         for name in ("evaluate", "predict"):
@@ -187,7 +187,7 @@ class TrainerPatches:
         return end
 
 
-def _with_summary_loss(original: Method) -> Method:
+def with_summary_loss(original: Method) -> Method:
     """Wrap ``train``, so that its result has the loss of its summary, which is that of the whole job."""
 
     def train(*args: object, **kwargs: object) -> object:

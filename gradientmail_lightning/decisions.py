@@ -36,6 +36,7 @@ class TrainerDecisions:
     Args:
         trained: The steps that the trainer has made before it joins.
         tell: Shows a warning. Each text is shown once.
+        keep_alone: Leaves the job to one machine, for the given reason.
 
     Attributes:
         steps: The length of the job.
@@ -44,8 +45,11 @@ class TrainerDecisions:
         wants_stop: Whether a hook has asked to stop because of a metric.
     """
 
-    def __init__(self, trainer: "Trainer", trained: int, tell: Callable[[str], None]) -> None:
+    def __init__(
+        self, trainer: "Trainer", trained: int, tell: Callable[[str], None], keep_alone: Callable[[str], None]
+    ) -> None:
         self._trainer = trainer
+        self._keep_alone = keep_alone
         self._tell = cache(tell)
         module = trainer.lightning_module
         self.steps = 0
@@ -108,15 +112,14 @@ class TrainerDecisions:
             self.wants_stop |= trainer.should_stop
 
     @contextmanager
-    def ending_epoch(self, *, is_held_back: bool, is_alone: bool) -> Iterator[None]:
+    def ending_epoch(self, *, is_held_back: bool) -> Iterator[None]:
         """Return the context for Lightning's end of an epoch, which decides whose stops hold for the whole job.
 
-        A callback that monitors a training metric decides only for this node, with a warning, unless the node is alone.
+        If a callback or a scheduler monitors a training metric, only one machine trains on.
 
         Args:
             is_held_back: Whether to skip the callbacks that monitor a validation metric, because its result isn't there
                 or was handled already.
-            is_alone: Whether the node has never met another one.
         """
         was_stopping = self._trainer.should_stop
 
@@ -127,10 +130,9 @@ class TrainerDecisions:
         def end_epoch(callback: Any, original_hook: Callable[..., object], *arguments: object) -> None:
             note_own_stop()
             is_shared = self.is_shared(callback.monitor)
-            if not is_shared and not is_alone:  # a few steps of one node are too noisy to end the job
-                self._warn_about_own(type(callback).__name__, callback.monitor)
-                original_hook(*arguments)
-            elif not (is_held_back and is_shared):
+            if self._is_own(callback.monitor):
+                self._keep_alone(_describe_own(callback, callback.monitor))
+            if not (is_held_back and is_shared):
                 self.watch_stop(original_hook, *arguments)
 
         with ExitStack() as stack:
@@ -140,9 +142,19 @@ class TrainerDecisions:
             stack.enter_context(self.own_stops.deferring())
             yield
             note_own_stop()
-        if not is_alone:
-            for config in self.find_own_plateaus():
-                self._warn_about_own(type(config.scheduler).__name__, config.monitor)
+        for config in self.plateaus:
+            if self._is_own(config.monitor):
+                self._keep_alone(_describe_own(config.scheduler, config.monitor))
+
+    def find_obstacle(self) -> str:
+        """If the trainer decides by a metric although it never validates, return why one machine must train."""
+        deciders = [(callback, callback.monitor) for callback in self.callbacks]
+        deciders += [(config.scheduler, config.monitor) for config in self.plateaus]
+        return _describe_own(*deciders[0]) if deciders and not self._trainer.enable_validation else ""
+
+    def _is_own(self, monitor: str | None) -> bool:
+        """Return whether this node's training has logged a metric."""
+        return not self.is_shared(monitor) and monitor in self._trainer.callback_metrics
 
     def find_own_plateaus(self) -> list[Any]:
         """Return the configurations of the plateau schedulers that monitor a metric of this node's training."""
@@ -209,9 +221,10 @@ class TrainerDecisions:
                 metric = trainer.callback_metrics[config.monitor or ""]
                 trainer.lightning_module.lr_scheduler_step(config.scheduler, metric)
 
-    def _warn_about_own(self, name: str, monitor: str) -> None:
-        """Warn that a callback or scheduler monitors a training metric, and so decides only for this machine."""
-        self._tell(
-            f"{name} follows {monitor}, which each machine measures on its own steps, so it decides only for this "
-            "machine. To decide for the job, let it monitor a metric of the validation."
-        )
+
+def _describe_own(decider: object, monitor: str | None) -> str:
+    """Return why a callback or scheduler that monitors a training metric keeps a job on one machine."""
+    return (
+        f"{type(decider).__name__} follows {monitor}, which each machine would measure on its own steps. To share the "
+        "job, let it monitor a metric of the validation."
+    )

@@ -159,7 +159,7 @@ class TrainerEvaluator(TorchEvaluator):
             with internals.interruptible_waits():
                 self._shared.wait_for_results(step)
         self._is_held_back = not self._take_turn("epoch", step)
-        with decisions.ending_epoch(is_held_back=self._is_held_back, is_alone=self._shared.is_alone):
+        with decisions.ending_epoch(is_held_back=self._is_held_back):
             original_hook()
         if decisions.stops_at(step):
             self._shared.stop(step)

@@ -1,12 +1,14 @@
 """Everything that the strategies use of Lightning beyond its public interface."""
 
 import copy
+import importlib
 import logging
 import math
 import signal
 import sys
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -334,6 +336,24 @@ def showing_step(trainer: "Trainer", step: int, epoch: int) -> Iterator[None]:
         add_epochs(trainer, -epochs)
 
 
+def without_loggers(trainer: "Trainer") -> AbstractContextManager[None]:
+    """Return a context in which the trainer's loggers, and their experiments, accept every call and do nothing."""
+    package = type(trainer.fit_loop).__module__.partition(".loops.")[0]
+    dummy = importlib.import_module(f"{package}.loggers.logger").DummyLogger
+    return replacing(trainer, _loggers=[dummy() for _ in trainer.loggers])
+
+
+def run_training_step(trainer: "Trainer", batch: object) -> Any:
+    """Move a batch to the device, and return the module's ``training_step`` for it, in the trainer's precision."""
+    module = trainer.lightning_module
+    batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch), dataloader_idx=0)
+    batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+    # Many scripts save pictures of the batch with the index 0.
+    arguments = trainer.fit_loop.epoch_loop._build_kwargs(OrderedDict(), batch, 1)
+    with trainer.precision_plugin.train_step_context():
+        return module.training_step(*arguments.values())
+
+
 @contextmanager
 def validating(trainer: "Trainer") -> Iterator[None]:
     """Within this context the trainer can validate, even from a hook of its training."""
@@ -383,6 +403,16 @@ def repeating_step_metrics(trainer: "Trainer", is_following: Callable[[], bool])
             original_update()
 
     return replacing(connector, update_train_step_metrics=update)
+
+
+def list_epoch_reductions(trainer: "Trainer") -> list[tuple[str, str]]:
+    """Return the name of each value that ``training_step`` logs for an epoch, and that of its ``reduce_fx``."""
+    metas = [result.meta for result in trainer.fit_loop.epoch_loop._results.values() if result.is_tensor]
+    return [
+        (meta.forked_name(on_step=False), getattr(meta.reduce_fx, "__name__", ""))
+        for meta in metas
+        if meta.on_epoch and meta.fx == "training_step"
+    ]
 
 
 def before_last_hooks(trainer: "Trainer", function: Callable[[], None]) -> AbstractContextManager[None]:

@@ -18,7 +18,7 @@ from gradientmail_lightning.messages import Messages
 from gradientmail_lightning.past import TrainerPast
 from gradientmail_lightning.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_lightning.split_work import TrainerJob
-from gradientmail_lightning.trainer_settings import get_settings
+from gradientmail_lightning.trainer_settings import get_settings, has_callback
 from gradientmail_lightning.tuned_settings import TunedSettings
 
 if TYPE_CHECKING:
@@ -117,6 +117,16 @@ class LightningAccess(TorchAccess):
     def find_data(self) -> object:
         """Return the trainer's train loader, or the ``loader`` inside it if it is a wrapper."""
         return getattr(self._trainer.train_dataloader, "loader", self._trainer.train_dataloader)
+
+    def find_obstacle(self) -> str:
+        """Return why only one machine can train with this trainer, and what to change; else an empty text."""
+        if self._tuned.learning_rate:
+            return (
+                "Each machine's learning rate finder may choose another rate. To share the job, set one in your script."
+            )
+        if has_callback(self._trainer, "ModelPruning"):
+            return "Each machine would prune other weights. To share the job, prune before or after it."
+        return ""
 
     def make_past(self) -> TrainerPast:
         """Return the object that passes a checkpoint's best models and early stopping to machines that lack it."""

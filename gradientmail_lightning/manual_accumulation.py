@@ -5,7 +5,7 @@ A job treats each of the module's batches as a step. Only ``training_step`` know
 Special cases (Lightning):
 
 * If ``training_step`` skips or repeats an optimizer's step, prefer ``max_epochs``. With ``max_steps``, the job has
-  ``max_steps`` / optimizers batches, and is refused if half of the first eight make no step.
+  ``max_steps`` / optimizers batches, and is refused if half of the first eight have other steps.
 * Accumulating gradients by hand works only with ``max_epochs``, and on one machine at a time. It isn't noticed there if
   the module adds up losses instead of gradients, or uses DeepSpeed.
 """
@@ -22,7 +22,6 @@ from gradientmail_core.plugin import JobLoop
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-_MARK: Final = "manual-accumulation"
 _CAUSE: Final = (
     "training_step accumulates several batches for one update, but with manual optimization, split_work takes each "
     "batch for a step."
@@ -31,6 +30,8 @@ _REMEDY: Final = (
     "Use automatic optimization with Trainer(accumulate_grad_batches=N). Or load batches that are N times as large, "
     "call manual_backward for each part of one, and step in every training_step. Or pass split_work=False."
 )
+_UNUSUAL: Final = "The job counts on each optimizer to step once in each batch, and training_step doesn't do that."
+_LENGTH_REMEDY: Final = "Give the length as max_epochs, with limit_train_batches if needed."
 _JUDGED_BATCHES: Final = 8  # among fewer, a script may skip half by chance
 
 
@@ -78,23 +79,22 @@ class GradientWatch:
         for unused in self._unused.values():
             unused.difference_update(used)
 
-    def end_batch(self) -> bool:
-        """Note that a batch ends, and return whether an optimizer has stepped in it."""
+    def end_batch(self) -> None:
+        """Note that a batch ends."""
         self._idle_passes = set()
         if self._has_stepped:
-            return True
+            return
         optimizers = self._list_optimizers()
         if len(optimizers) == 1:  # with more, only a step shows whose gradients count
             self._idle_passes = set(range(self._earlier_passes + 1, self._passes + 1))
         if self._was_empty and not self._passes and any(map(_has_gradients, optimizers)):  # from loss.backward()
             self.is_accumulating = True
-        return False
 
 
 class ManualAccumulation:
-    """Refuses gradient accumulation in manual optimization, because a job would tear an update's batches apart.
+    """Acts on gradient accumulation in manual optimization, because a job would tear an update's batches apart.
 
-    It is allowed, with a warning, only while one machine trains alone and the job's length is given in epochs.
+    If the job's length is given in epochs, one machine trains it. Otherwise it is refused.
 
     Args:
         tell: Shows a warning. Each text is shown once.
@@ -109,64 +109,38 @@ class ManualAccumulation:
         self._counts_updates = counts_updates
         self._step_before = 0
         self._batches = 0
-        self._idle_batches = 0
-        self._is_marked = False
-        self._has_followed = False
+        self._unusual_batches = 0
+        """The batches in which the optimizers haven't stepped once each."""
 
-    def check_join(self) -> None:
-        """Raise :class:`ConfigurationError` if the run is known to accumulate, and another machine has steps."""
-        if self._job.driver.data.look_up(_MARK):
-            self._check_alone()
-
-    def begin_batch(self, *, is_followed: bool) -> None:
-        """Note that a batch starts. ``is_followed`` says that another node has trained it."""
-        self._has_followed |= is_followed
+    def begin_batch(self) -> None:
+        """Note that a batch starts."""
         self._step_before = self._trainer.global_step
         self.watch.begin_batch()
 
     def end_batch(self) -> None:
         """Check a trained batch for accumulation. Call it before the step is counted.
 
-        If a lone machine may accumulate, this marks the run so that no other machine joins.
-
         Raises:
-            ConfigurationError: If the module accumulates, and the batch must not be merged.
+            ConfigurationError: If ``max_steps`` would end the job at another place than without us.
+            RunMismatch: If the module accumulates, and another machine trains.
         """
         self._batches += 1
-        has_stepped = self.watch.end_batch()
-        if not has_stepped:
-            self._idle_batches += 1
+        self.watch.end_batch()
         if self._counts_updates:
             self._check_updates()
         elif self.watch.is_accumulating:
-            if not self._is_marked:
-                self._is_marked = True
-                self._job.driver.data.agree(_MARK, True)
-            self._check_alone()
-            self._tell(f"No other machine can join. {_CAUSE} {_REMEDY}")
+            self._job.keep_alone(f"{_CAUSE} {_REMEDY}")
 
     def _check_updates(self) -> None:
-        """Check that each batch makes one update per optimizer, in a job that ``max_steps`` ends.
-
-        Raises :class:`ConfigurationError` if the module accumulates, or if half of its first batches have no step.
-        Other differences only give a warning.
-        """
-        # A script can also add up losses, or keep batches.
-        is_mostly_idle = self._batches == _JUDGED_BATCHES and 2 * self._idle_batches >= self._batches
-        if self.watch.is_accumulating or is_mostly_idle:
+        """Raise :class:`ConfigurationError` unless most of the first batches make one update for each optimizer."""
+        if self.watch.is_accumulating:
             raise ConfigurationError(f"{_CAUSE} So max_steps would end the training too soon.", _REMEDY)
-        updates = self._trainer.global_step - self._step_before
-        if self._batches >= _JUDGED_BATCHES and updates != len(self._trainer.optimizers):
-            self._tell(
-                f"The job has {self._job.driver.job.steps:,} batches, as if each optimizer stepped once in each. "
-                "training_step doesn't do that, so the number of updates will differ from max_steps. Give the length "
-                "as max_epochs, with limit_train_batches if needed."
-            )
-
-    def _check_alone(self) -> None:
-        """Raise :class:`ConfigurationError` if another machine has trained or claimed steps of the job."""
-        if self._has_followed or self._job.driver.data.find_progress().elsewhere:
-            raise ConfigurationError(f"{_CAUSE} So the batches of an update would go to different machines.", _REMEDY)
+        is_unusual = self._trainer.global_step - self._step_before != len(self._trainer.optimizers)
+        self._unusual_batches += is_unusual
+        if self._batches == _JUDGED_BATCHES and 2 * self._unusual_batches >= self._batches:
+            raise ConfigurationError(f"{_UNUSUAL} So max_steps would end it at another place.", _LENGTH_REMEDY)
+        if self._batches > _JUDGED_BATCHES and is_unusual:
+            self._tell(f"{_UNUSUAL} So the number of updates differs a little from max_steps. {_LENGTH_REMEDY}")
 
 
 def _has_gradients(optimizer: Optimizer) -> bool:

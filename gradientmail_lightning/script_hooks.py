@@ -114,8 +114,8 @@ class ScriptHooks(StepHooks):
             waits for a step that another node has trained.
     """
 
-    def __init__(self, trainer: "Trainer", tell: Callable[[str], None]) -> None:
-        super().__init__(cache(tell))
+    def __init__(self, trainer: "Trainer", tell: Callable[[str], None], keep_alone: Callable[[str], None]) -> None:
+        super().__init__(cache(tell), keep_alone)
         self._trainer = trainer
         self._increment = internals.count_optimizers(trainer)
         step = trainer.global_step
@@ -124,7 +124,7 @@ class ScriptHooks(StepHooks):
         conditions = [
             condition for hook in _INSIDE_STEP for call in self._bind(hook) for condition in find_conditions(*call)
         ]
-        self.missed = MissedSteps(conditions, self._tell, step, self._increment)
+        self.missed = MissedSteps(conditions, self.report_missed, step, self._increment)
         self.shown = step
         self._batch_state: object = None
         self._changes_batches = False
@@ -173,7 +173,7 @@ class ScriptHooks(StepHooks):
             return
         for method, *first_arguments in self._bind("on_train_epoch_start"):
             conditions = find_conditions(method, *first_arguments, counter="current_epoch")
-            for epoch in find_switches(conditions, range(self._resumed_epoch, now), self._tell):
+            for epoch in find_switches(conditions, range(self._resumed_epoch, now), self.report_missed):
                 with internals.showing_step(trainer, trainer.global_step // self._increment, epoch):
                     method(*first_arguments)
 
@@ -183,7 +183,7 @@ class ScriptHooks(StepHooks):
         if not missed:
             return
         for method, *first_arguments in self._bind(hook):
-            for step in find_switches(find_conditions(method, *first_arguments), missed, self._tell):
+            for step in find_switches(find_conditions(method, *first_arguments), missed, self.report_missed):
                 self._show(step)
                 method(*first_arguments, *arguments)
                 self.release()

@@ -108,7 +108,9 @@ class SharedJob:
             ConfigurationError: If the trainer's steps can't be shared.
         """
         if self.is_enabled:
-            access.job = TrainerJob(trainer, access, self._training, self._changed_by_validation)
+            access.job = TrainerJob(
+                trainer, access, self._training, self._changed_by_validation, access.find_obstacle()
+            )
             access.job.decisions.restore(saved.get("decisions"))
 
     # -- while training ------------------------------------------------------------------------------------

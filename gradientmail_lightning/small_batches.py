@@ -9,11 +9,15 @@ from torch import Tensor, nn
 from torch.utils.data import BatchSampler, DataLoader
 
 from gradientmail_core.adapters.data.batch_cutter import BatchCutter
+from gradientmail_core.adapters.data.loader_source import find_indexed
 from gradientmail_core.adapters.data.piece_weights import PieceWeights, scale_loss
 from gradientmail_core.adapters.data.torch_loader_copies import resize_batches, with_parts
 from gradientmail_core.adapters.torch.loss_graph import read_terms
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.memory_shortage import count_halvings, shrink_batch, warn_launcher
+from gradientmail_core.plugin.attributes import do_nothing, replacing
+from gradientmail_core.plugin.memory_shortage import count_halvings, shrink_batch
+from gradientmail_core.plugin.torch import TorchAccess
+from gradientmail_core.plugin.torch_trial import TorchTrial
+from gradientmail_lightning import internals
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -25,15 +29,26 @@ class SmallBatches:
     Args:
         module: The module that is trained.
         batch: The samples in a full batch; 0 if a sampler decides that.
-        tell: Shows a warning.
 
     Attributes:
         cutter: For the source of the batches.
     """
 
-    def __init__(self, module: nn.Module, batch: int, tell: Callable[[str], None]) -> None:
+    def __init__(self, module: nn.Module, batch: int) -> None:
         self.cutter = BatchCutter(count_halvings("training"), batch)
-        self._weights = PieceWeights(self.cutter, module, partial(warn_launcher, tell))
+        self._weights = PieceWeights(self.cutter, module)
+        self._batch = batch
+
+    def make_trial(self, trainer: "Trainer", access: TorchAccess, loader: object) -> TorchTrial | None:
+        """Return the object that repeats the module's step; None for a stream, or for several loaders.
+
+        Call this before the trainer's counters move.
+        """
+        indexed = find_indexed(loader)
+        if indexed is None or indexed.batch_sampler is None:
+            return None
+        step = partial(_train_trial, trainer, trainer.global_step, trainer.current_epoch)
+        return TorchTrial(access, indexed, step, self._weights, self._batch)
 
     def follow(self, batches: Iterator[object]) -> Iterator[object]:
         """Return the ``batches`` of a step. The output of each one's training step must then go to :meth:`weigh`."""
@@ -50,6 +65,28 @@ class SmallBatches:
         # Lightning divides by the accumulation, which has grown by the number of pieces.
         loss = scale_loss(loss, share.factor * self.cutter.pieces)
         return {**output, "loss": loss} if isinstance(output, Mapping) else loss
+
+
+def _train_trial(
+    trainer: "Trainer",
+    step: int,
+    epoch: int,
+    pieces: list[object],
+    weights: PieceWeights,
+    backward: Callable[[Tensor], None],
+) -> None:
+    """Train the ``pieces`` of one batch with the module's step, while the counters show ``step`` and ``epoch``."""
+    module = trainer.lightning_module
+    with (
+        internals.showing_step(trainer, step, epoch),
+        internals.without_loggers(trainer),
+        replacing(trainer, should_stop=False),
+        replacing(module, log=do_nothing, log_dict=do_nothing, print=do_nothing),
+    ):
+        for piece in weights.follow(iter(pieces)):
+            output = internals.run_training_step(trainer, piece)
+            loss = output["loss"] if isinstance(output, Mapping) else output
+            backward(scale_loss(loss, weights.find_share(read_terms(loss)).factor))
 
 
 class SmallEvaluations:

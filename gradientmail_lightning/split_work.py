@@ -25,6 +25,7 @@ from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Sa
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.own_sums import OwnSums
 from gradientmail_core.plugin.torch import TorchAccess, check_schedules
+from gradientmail_core.plugin.torch_trial import TorchTrial
 from gradientmail_core.utils.arithmetic import ceil_div
 from gradientmail_lightning import internals
 from gradientmail_lightning.decisions import TrainerDecisions
@@ -58,6 +59,7 @@ class TrainerJob(JobLoop):
 
     Args:
         validation_state: Collects the names of the module's attributes that validations change.
+        obstacle: If only one machine may train, sentences that say why, and what to change.
 
     Attributes:
         batches_left: How many batches of the current step come after the current one.
@@ -73,13 +75,16 @@ class TrainerJob(JobLoop):
     evaluator: TrainerEvaluator
     log: TrainerLog
 
-    def __init__(self, trainer: "Trainer", access: TorchAccess, training: Training, validation_state: set[str]) -> None:
+    def __init__(
+        self, trainer: "Trainer", access: TorchAccess, training: Training, validation_state: set[str], obstacle: str
+    ) -> None:
+        self._obstacle = obstacle
         self._access = access
         self._training = training
         self._validation_state = validation_state
         self._trainer = trainer
         self._loop = trainer.fit_loop.epoch_loop
-        self.hooks = ScriptHooks(trainer, access.tell)
+        self.hooks = ScriptHooks(trainer, access.tell, self.keep_alone)
 
         # The data, and the shape of a step on this machine and in the job.
         self._data = _find_data(trainer)
@@ -113,8 +118,10 @@ class TrainerJob(JobLoop):
 
         # The pieces of a batch.
         self.small_batches: SmallBatches | None = None
+        self._trial: TorchTrial | None = None
         if self._is_automatic and fit is not None:
-            self.small_batches = SmallBatches(trainer.lightning_module, fit.own.batch, access.tell)
+            self.small_batches = SmallBatches(trainer.lightning_module, fit.own.batch)
+            self._trial = self.small_batches.make_trial(trainer, access, self._data.loader)
         self._pieces = 1
         """How many of Lightning's batches make one of the source's."""
 
@@ -128,7 +135,7 @@ class TrainerJob(JobLoop):
             self._schedules = TrainerSchedules(self._list_schedulers, self._skip_schedules, self._position)
         else:
             self._schedules = ScriptSchedules(self._list_schedulers(), [scaler] if scaler else [])
-        self.decisions = TrainerDecisions(trainer, self._position, access.tell)
+        self.decisions = TrainerDecisions(trainer, self._position, access.tell, self.keep_alone)
         self.log = TrainerLog(trainer, self._position)
         self.sums = OwnSums(find_step_owners(trainer), access.tell, _SUM_REMEDY)
 
@@ -167,18 +174,22 @@ class TrainerJob(JobLoop):
         schedulers = self._list_schedulers() if is_by_step else None
         profile = profile_trainer(trainer.optimizers, schedulers, trainer.gradient_clip_val, self._job.steps)
         return JobPlan(
-            self._job, source, self._find_intervals(), self._position, saving=self._find_saving(), profile=profile
+            self._job,
+            source,
+            self._find_intervals(),
+            self._position,
+            saving=self._find_saving(),
+            profile=profile,
+            trial=self._trial,
+            obstacle=self._obstacle or self.decisions.find_obstacle() or self.hooks.missed.find_obstacle(),
         )
 
     def adopt(self) -> None:
         """After joining, take over the run's epoch length and validation steps, and create the ``evaluator``.
 
         Raises:
-            ConfigurationError: If the module accumulates gradients manually, and another machine has steps.
             RunMismatch: If the script's schedule has another length here than on the job's first machine.
         """
-        if self.manual is not None:
-            self.manual.check_join()
         if self.driver.job != self._job:  # with packing, the first node may have a few steps more or fewer
             self._job = self.driver.job
             self._epoch_steps = self._job.epoch_steps
@@ -310,7 +321,7 @@ class TrainerJob(JobLoop):
         self._until_batch_start.close()
         self._access.start_hooks.watch_copies(self.driver.state, self._position)
         if self.manual is not None:
-            self.manual.begin_batch(is_followed=self.is_following)
+            self.manual.begin_batch()
         if self._last_batch is None and index > 0:  # the node begins in the middle of an epoch
             epoch_start = self._trainer.current_epoch * self._epoch_steps
             set_bar_total(self._trainer, min(self._batches, (self._job.steps - epoch_start) * self._accumulate))

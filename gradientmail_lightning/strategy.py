@@ -281,7 +281,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         else:
             self._separate_steps.begin_training(trainer, self._join_run, self.replica, is_frozen=is_frozen)
         if not is_frozen:
-            self._tuned_settings.warn_about_learning_rate(trainer)
+            self._tuned_settings.warn_about_learning_rate(trainer, is_job=self._training.splits_work)
 
     def count_batch(self, trainer: "Trainer", batch: object, *, is_first: bool) -> None:
         """Count the samples of a batch before it is trained on. Before an epoch, also look for unfrozen parameters."""

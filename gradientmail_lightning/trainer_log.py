@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gradientmail_core.job.log_history import Entry
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.tracker_runs import find_tracker_run
-from gradientmail_core.protocol.log_reports import is_storable
+from gradientmail_core.protocol.log_reports import REDUCTIONS, is_storable
 from gradientmail_core.session.driver.shared_log import SharedLog
 from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
 from gradientmail_lightning import internals
@@ -57,7 +57,9 @@ class TrainerLog(SharedLog):
             return True
         position = self._trainer.global_step // internals.count_optimizers(self._trainer)
         first_name = next((key for key in values if not key.startswith(METRIC_PREFIX)), "")
-        self.add(position, f"Lightning {name} {first_name}", values, {}, detail=f" {step}")
+        reductions = {key: f"all {kind}" for key, kind in internals.list_epoch_reductions(self._trainer)}
+        totals = {key: reductions[key] for key in values if reductions.get(key) in REDUCTIONS}
+        self.add(position, f"Lightning {name} {first_name}", values, totals, detail=f" {step}")
         return self.is_direct(position)
 
     @cached_property

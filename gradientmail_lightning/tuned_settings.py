@@ -29,11 +29,11 @@ class TunedSettings:
         self.learning_rate |= has_callback(trainer, "LearningRateFinder")
         self.batch_size |= has_callback(trainer, "BatchSizeFinder")
 
-    def warn_about_learning_rate(self, trainer: "Trainer") -> None:
-        """If a tuner has searched the learning rate, warn that other nodes may find another one. Warns only once."""
+    def warn_about_learning_rate(self, trainer: "Trainer", *, is_job: bool) -> None:
+        """If a tuner has searched the rate, warn once that other nodes may find another. A job has only one then."""
         was_searched = self.learning_rate
         self.learning_rate = False
-        if was_searched and trainer.is_global_zero and trainer.optimizers:
+        if was_searched and not is_job and trainer.is_global_zero and trainer.optimizers:
             self._messages.logger.warning(
                 "GradientMail: The learning rate finder chose %.3g for this node. Each node searches by itself, so "
                 "others may train with another learning rate. To use one for all, set it in your script.",

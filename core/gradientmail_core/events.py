@@ -291,7 +291,7 @@ class SessionSummary:
         if self.refusals:
             reasons = "; ".join(REFUSAL_EXPLANATIONS.get(reason, reason) for reason in self.refusals)
             return f"{text}its work was not merged ({reasons})"
-        return f"{text}they did not train at the same time for long enough. Train longer, or merge more often"
+        return f"{text}they were left out, or did not train at the same time for long enough"
 
 
 # -- other nodes ---------------------------------------------------------------------------------------------
@@ -709,19 +709,6 @@ class EvaluationTakenOver:
 
     def __str__(self) -> str:
         return f"machine {self.node} hasn't finished the evaluation of step {self.step:,}, so this one makes it"
-
-
-@dataclass(frozen=True, slots=True)
-class EvaluationSkipped:
-    """With ``split_work``: no merged model was there for the evaluation after ``step``. A node says this once."""
-
-    step: int
-
-    def __str__(self) -> str:
-        return (
-            f"leaving out the evaluation of step {self.step:,}: the script evaluates more often than the model is "
-            "merged. A patience counts only the evaluations that are made"
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -1252,7 +1239,6 @@ Event: TypeAlias = (
     | JobStepsFreed
     | JobStopped
     | EvaluationTakenOver
-    | EvaluationSkipped
     | TooManyNodes
     | NodeUnneeded
     | QualityUnknown
@@ -1340,7 +1326,6 @@ def event_level(event: Event) -> int:
             | JobStepsFreed()
             | JobStopped()
             | EvaluationTakenOver()
-            | EvaluationSkipped()
             | JobSummary()
             | QualityUnknown()
             | NodeInterrupted()

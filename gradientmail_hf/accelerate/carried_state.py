@@ -2,7 +2,7 @@
 
 Special cases (Accelerate):
 
-* The warning about state from earlier batches misses compiled loops, Python numbers, copies made outside the
+* The search for state from earlier batches misses compiled loops, Python numbers, copies made outside the
   ``accumulate`` block, and state that begins after the first steps. ``gradientmail compare`` checks every step.
 """
 
@@ -31,18 +31,17 @@ _SHAPED_BY_SECOND: Final = re.compile(r"to|.*_as")
 
 
 class CarriedState(TorchFunctionMode):
-    """Warns if a loss uses tensors that an earlier batch has computed from the trained parameters of ``model``.
+    """Notices if a loss uses tensors that an earlier batch has computed from the trained parameters of ``model``.
 
     During a few batches, it sees each PyTorch operation and marks its results. It marks storages, so that views count
-    too, and keeps none of them alive. It reads no values. ``tell`` shows the warning.
+    too, and keeps none of them alive. It reads no values.
     """
 
-    def __init__(self, model: torch.nn.Module, tell: Callable[[str], None]) -> None:
+    def __init__(self, model: torch.nn.Module) -> None:
         self._model = model
-        self._tell = tell
         self._batches_left = WATCHED_BATCHES
         self._model_storages: set[int] = set()
-        """The ids of the storages of parameters and buffers, which the run merges or warns of."""
+        """The ids of the storages of parameters and buffers, which the run merges or keeps."""
         self._marks = WeakKeyDictionary[torch.UntypedStorage, str | None]()
         """``_FRESH`` for a result of this batch, None for an earlier batch's, else the line that read an old result."""
 
@@ -65,18 +64,16 @@ class CarriedState(TorchFunctionMode):
         if not self._batches_left:
             self._marks.clear()
 
-    def check_loss(self, loss: object) -> None:
-        """Warn once if an earlier batch's result has reached the ``loss``."""
-        if not self._marks:
-            return
-        line = next(filter(None, map(self._marks.get, _list_storages(loss))), None)
-        if line:
-            self._marks.clear()
-            self._tell(
-                f"Your loss uses results of an earlier batch, as from a memory bank or a teacher ({line}). Each "
-                "machine keeps its own, and one that joins or restarts begins without them. So a shared job trains "
-                "differently than one machine: check its model on held-out data."
-            )
+    def check_loss(self, loss: object) -> str:
+        """If an earlier batch's result has reached the ``loss``, return a sentence that says so; else an empty text."""
+        line = next(filter(None, map(self._marks.get, _list_storages(loss))), None) if self._marks else None
+        if not line:
+            return ""
+        self._marks.clear()
+        return (
+            f"Your loss uses results of an earlier batch, as from a memory bank or a teacher ({line}), and each "
+            "machine would have its own."
+        )
 
     def __torch_function__(
         self,

@@ -151,6 +151,9 @@ class LoopAccess(TorchAccess, JobLoop):
         """Return the training loader."""
         return self._loader
 
+    def note_start(self) -> None:
+        """Do nothing: a loop's step can't be repeated."""
+
     def find_newly_trainable(self) -> list[str]:
         """Return the names of the parameters that became trainable, without unfrozen ones that the optimizer lacks.
 

@@ -113,7 +113,7 @@ class SharedLoop:
         self._batches_left = 0
         self._position_before_step = 0
         self._has_stepped = False
-        self._carried_state = CarriedState(self._job.module, self._job.tell)
+        self._carried_state = CarriedState(self._job.module)
 
     @property
     def position(self) -> int:
@@ -243,7 +243,6 @@ class SharedLoop:
             )
 
         self._training.join(job, self._name, from_checkpoint=start > 0)
-        job.warn_about_buffers()
         has_steps = job.driver.wait_for_step()
         if has_steps:
             self._check_no_missed_switch(start, job.driver.position)
@@ -391,7 +390,7 @@ class SharedLoop:
         optimizer_steps = 0
 
         def backward(loss: Any, **options: object) -> None:
-            self._carried_state.check_loss(loss)
+            self._job.driver.admission.keep_alone(self._carried_state.check_loss(loss))
             node.report_loss(loss.detach())
             original_backward(loss, **options)
 

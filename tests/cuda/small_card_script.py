@@ -1,7 +1,7 @@
 """Trains on an emulated GPU: ``python train.py TRAINER``. Each step's weights, rows and gradients go to ``steps``.
 
-The first step waits while the file ``slow`` exists, except on a host. From the third step on, each sample needs
-``LATE_BYTES`` more, as if it were longer.
+Steps wait while the file ``slow`` exists, except on a host, and from the file ``joined`` until the trial step. From the
+third step on, each sample needs ``LATE_BYTES`` more, as if it were longer.
 """
 
 import os
@@ -16,6 +16,8 @@ if __name__ == "__main__":
 import torch
 import transformers
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from tests.trial import is_in_trial
 
 BATCH = 8
 ACCUMULATE = 2
@@ -43,8 +45,13 @@ def record_steps(model):
     batches = []
 
     def note_batch(module, inputs):
+        if is_in_trial():
+            Path("tried").touch()
+            return
         while Path("slow").exists() and "IS_HOST" not in os.environ:
-            time.sleep(0.1)
+            time.sleep(0.5)
+            if Path("joined").exists() and not Path("tried").exists():
+                break
         if len(list(Path().glob("steps/*"))) >= 2:
             torch.empty(len(inputs[0]), int(os.environ.get("LATE_BYTES", "0")), dtype=torch.uint8, device="cuda")
         if torch.is_grad_enabled():

@@ -44,9 +44,10 @@ def test_host_with_a_third_of_the_memory_trains_its_share(lab, trainer, is_late)
         command = user.start("python", "train.py", trainer, **variables)
     else:
         command = user.run("--on", "gpu-2", *PYTHON, *TRAIN, trainer, **variables)
-    command.wait_for("gpu-2: starts the script")
+    command.wait_for("gpu-2: has joined")
+    user.write("joined", "")
     folders = user.project, user.find_copy("gpu-2")
-    command.wait_until(lambda: any(folders[1].glob("steps/*-of-2.pt")) or "has failed" in command.output, seconds=600)
+    command.wait_until(lambda: any(folders[1].glob("steps/*-of-2.pt")) or "has failed" in command.output, seconds=200)
     user.let_go(None)
     output = command.finish()
 

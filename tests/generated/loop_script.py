@@ -87,10 +87,7 @@ class Loop:
                 self.training.backward(batch)
                 if loader.ends_step:
                     self.training.step(loader.position)
-                    if "counter" in arguments:
-                        step += 1
-                    else:
-                        step = loader.position
+                    step = step + 1 if "counter" in arguments else loader.position
                     if self.end_step(loader, step):
                         loader.stop()
                         return

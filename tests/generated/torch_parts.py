@@ -102,7 +102,7 @@ class OwnCode:
             save(self.model, f"{self.out}/own-{step}.pt")
         if "own_counter" in self.features and self.count % SAVE_EVERY == 0:
             save(self.model, f"{self.out}/counted-{self.count}.pt")
-        if "unfreeze" in self.features and step == SWITCH_STEP:
+        if "unfreeze" in self.features and step >= SWITCH_STEP:
             self.model.requires_grad_(True)
 
     def take_score(self, loss):

@@ -48,12 +48,13 @@ def train(line, is_watched=True, **values):
     optimizer = torch.optim.AdamW(model.parameters(), foreach=True)
     values |= {"model": model, "teacher": copy.deepcopy(model).requires_grad_(False), "ring": torch.zeros(4, 4)}
     values |= {"torch": torch, "checkpoint": checkpoint, "kept": []}
-    state = CarriedState(model, (told := []).append)
+    state = CarriedState(model)
+    told = []
     for step, x in enumerate(torch.randn(4, 4, 4)):
         with state.watch_batch() if step and is_watched else nullcontext():
             values |= {"step": step, "x": x, "y": model(x)}
             exec(compile(line, "train.py", "exec"), values)
-            state.check_loss(loss := values["y"].sin().mean())
+            told += filter(None, [state.check_loss(loss := values["y"].sin().mean())])
             loss.backward()
             optimizer.step()
             optimizer.zero_grad(set_to_none=False)
@@ -85,7 +86,7 @@ def test_compiling_may_begin_in_a_watched_batch():
 
 
 def test_watching_keeps_no_memory_and_ends():
-    state = CarriedState(model := nn.Linear(1, 1), print)
+    state = CarriedState(model := nn.Linear(1, 1))
     is_watched = []
     for _ in range(3):
         with state.watch_batch():

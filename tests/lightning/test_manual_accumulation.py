@@ -1,12 +1,14 @@
 """Manual optimization in a job is right, or refused."""
 
+import itertools
+
 import pytest
 import torch
 
 from gradientmail_core import ConfigurationError, Session
-from gradientmail_core.adapters.data.batch_source import Progress
-from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
-from gradientmail_core.session.driver.job_data import JobData
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.job.newcomers import Newcomers
+from gradientmail_core.session.driver.session_job import SessionJob
 from tests.lightning.nodes import namespace
 
 BY_STEPS = {"max_epochs": -1, "max_steps": 20}
@@ -60,8 +62,10 @@ def fit(step, mailbox=None, node="a", **options):
         groups = [[one] for one in parameters] if has_two else [parameters]
         return [torch.optim.SGD(group, 0.1) for group in groups]
 
-    def training_step(self, batch, batch_idx):
-        step(self, lambda: self.loss(batch[0]), batch_idx)
+    counter = itertools.count()
+
+    def training_step(self, batch):
+        step(self, lambda: self.loss(batch[0]), next(counter))
 
     ns = namespace("lightning.pytorch")
     torch.manual_seed(0)
@@ -72,7 +76,8 @@ def fit(step, mailbox=None, node="a", **options):
 
 
 def add_company(monkeypatch):
-    monkeypatch.setattr(JobData, "find_progress", lambda _: Progress(NO_STEPS, StepSet.of([99]), 0, True))
+    monkeypatch.setattr(Newcomers, "has_elder", lambda *_: True)
+    monkeypatch.setattr(SessionJob, "wait_for_elders", lambda *_: None)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +92,7 @@ def test_accumulation_with_max_steps_is_refused_before_its_update_counts(step, r
 
 
 def test_max_steps_is_refused_if_half_of_the_batches_make_no_update(tmp_path):
-    with pytest.raises(ConfigurationError, match="too soon"):
+    with pytest.raises(ConfigurationError, match="another place"):
         fit(skip_some, tmp_path, **BY_STEPS)
 
 
@@ -102,13 +107,14 @@ def test_machine_that_accumulates_keeps_others_out(tmp_path, monkeypatch):
 
     fit(accumulate_and_stop, tmp_path)
     add_company(monkeypatch)
-    with pytest.raises(ConfigurationError, match="different machines"):
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
+    with pytest.raises(RunMismatch, match=r"only one can\. training_step accumulates"):
         fit(lambda *_: pytest.fail("it has taken a step"), tmp_path, node="b")
 
 
 def test_accumulation_is_refused_beside_another_machine(tmp_path, monkeypatch):
     add_company(monkeypatch)
-    with pytest.raises(ConfigurationError, match="different machines"):
+    with pytest.raises(RunMismatch, match=r"only one can\. training_step accumulates"):
         fit(accumulate, tmp_path)
 
 

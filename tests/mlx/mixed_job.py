@@ -12,6 +12,7 @@ import numpy as np
 from gradientmail_core.protocol.training_records import STOPPED
 from gradientmail_core.session.admin.download import download_model
 from tests.mlx.shapes import SIZES, VOCABULARY
+from tests.trial import is_in_trial
 
 STEPS = 12
 BATCH = 4
@@ -64,7 +65,9 @@ def train_lightning(folder, run, rows, on_batch, *, steps, lora, validates):
             return self.model(batch, labels=batch).loss
 
         def configure_optimizers(self):
-            return torch.optim.Adam(self.parameters(), RATE)
+            optimizer = torch.optim.Adam(self.parameters(), RATE)
+            schedule = transformers.get_linear_schedule_with_warmup(optimizer, 0, steps)
+            return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     module = Module()
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
@@ -122,6 +125,8 @@ def train(home, trainer, name, *, stops_after=None, seconds=0.0, min_nodes=1, ro
     result = {"batches": 0}
 
     def on_batch():
+        if is_in_trial():
+            return
         if result["batches"] == stops_after:
             raise KeyboardInterrupt
         result["batches"] += 1

@@ -47,13 +47,13 @@ def test_other_framework_continues_the_job(home, first, second, lora, caplog, sa
     assert (result["batches"], result["merged"]) == (STEPS - 4, STEPS)
     [notice] = [message for message in caplog.messages if NOTICE in message]
     assert "different orders" in notice and "can't be compared" not in notice
-    assert ("optimizers differ" in notice) == ("lightning" in (first, second))  # that script has no schedule
     assert "differs" not in said()
 
 
-def test_notice_names_what_differs_in_the_optimizers(home, caplog):
+def test_refusal_names_what_differs_in_the_optimizers(home):
     train(home, "hf", "a", stops_after=2, max_grad_norm=1.0)
-    train(home, "mlx", "b", is_alike=False)
+    with pytest.raises(RunMismatch) as refusal:
+        train(home, "mlx", "b", is_alike=False)
 
     for text in (
         "weight decay (0.01 here, 0 there)",
@@ -61,20 +61,16 @@ def test_notice_names_what_differs_in_the_optimizers(home, caplog):
         "bias correction (off here, on there)",
         "learning rate (in step 12, 0.001 here, 8.33e-05 there)",
     ):
-        assert caplog.text.count(text) == 1
-    assert "kind" not in caplog.text
+        assert text in refusal.value.cause
+    assert "kind" not in refusal.value.cause
 
 
 @pytest.mark.parametrize(("first", "second"), [("hf", "mlx"), ("mlx", "hf")])
-def test_other_data_is_noticed(home, first, second, caplog, monkeypatch):
+def test_other_data_is_refused(home, first, second):
     train(home, first, "a", stops_after=2)
-    train(home, second, "b", stops_after=2, rows=make_rows()[:17] + make_rows(1)[:5])
-    assert "lacks the tokens of 5 of 22 compared samples" in caplog.text
-
-    caplog.clear()
-    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
-    assert train(home, second, "corrected")["batches"] == STEPS - 4
-    assert "differs" not in caplog.text
+    with pytest.raises(RunMismatch, match="lacks the tokens of 5 of 22 compared samples"):
+        train(home, second, "b", rows=make_rows()[:17] + make_rows(1)[:5])
+    assert train(home, second, "corrected")["batches"] == STEPS - 2
 
 
 def test_job_of_an_earlier_release_stays_with_its_framework(home):

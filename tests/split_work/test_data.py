@@ -12,17 +12,19 @@ SHARDS = {"stream": True, "shards": 8, "epochs": 1, "save_every": 1000}
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)
-def test_other_order_is_refused_without_harm_and_own_data_is_not(job, caplog, monkeypatch):
+def test_other_data_is_refused_without_harm_unless_it_continues_the_job(job, monkeypatch):
     job.configure(samples=20, epochs=2)
     job.run_here("same", epochs=1)
-    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
+    monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")
     before = {*job.mailbox.glob("job/assignments/*")}
-    with pytest.raises(RunMismatch, match="differs from the run's in 20 of 20 compared samples"):
-        job.run_here("reordered", data="reordered")
+    for data in ("reordered", "own"):
+        with pytest.raises(RunMismatch, match="differs from the run's in 20 of 20 compared samples"):
+            job.run_here(data, data=data)
     assert {*job.mailbox.glob("job/assignments/*")} == before
 
-    assert count_samples(job.run_here("own", data="own")).total() == 20
-    assert "each trains a part of its own data" in caplog.text
+    monkeypatch.setenv("GRADIENTMAIL_CONTINUE_PREVIOUS", "1")
+    assert count_samples(job.run_here("continues", data="own")).total() == 20
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from gradientmail_core import ConfigurationError
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.job.object_store import ObjectStore
 from tests.core.launcher.commands import finish, fork
 from tests.split_work.test_loop_lines import Machine
@@ -129,7 +130,7 @@ def test_machines_that_leave_in_the_last_step_have_the_same_objects(tmp_path):
     assert first.average.describe() == second.average.describe()
 
 
-def test_average_that_moves_only_in_own_steps_is_named(tmp_path, caplog):
+def test_average_that_moves_only_in_own_steps_leaves_the_job_to_one_machine(tmp_path, caplog):
     def loop(machine):
         average = Average()
         loader = machine.session.split(range(80), state=[average, Stopper()])
@@ -138,9 +139,8 @@ def test_average_that_moves_only_in_own_steps_is_named(tmp_path, caplog):
             machine.step(loader)
             average.update(machine.model)
 
-    run_pair(tmp_path, loop)
-
-    assert "state[0] (Average) changes only in this machine's steps" in caplog.text
+    with pytest.raises(RunMismatch, match=r"only one can. state\[0\] \(Average\) changes only in this machine's steps"):
+        run_pair(tmp_path, loop)
     assert "Stopper" not in caplog.text
 
 

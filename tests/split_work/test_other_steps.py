@@ -69,7 +69,7 @@ def test_two_machines_each_see_whole_epochs_and_train_a_part(tmp_path, batches, 
     assert machines[0].weight == machines[1].weight
 
 
-def test_accumulation_across_epochs_loses_no_gradient(tmp_path, caplog):
+def test_accumulation_across_epochs_is_left_to_one_machine(tmp_path, caplog):
     def loop(machine):
         batches = 1
         loader = machine.session.split(range(48), accumulate=2)
@@ -84,9 +84,10 @@ def test_accumulation_across_epochs_loses_no_gradient(tmp_path, caplog):
                 machine.optimizer.step()
                 machine.optimizer.zero_grad()
 
-    for machine in run_pair(tmp_path, loop):
-        assert set(machine.seen[1:]) == {2}
-    assert "has stepped before the last batch" in caplog.text
+    machine = Machine(tmp_path, "a")
+    machine.run(loop)
+    assert machine.seen == [1] + [2] * 23
+    assert "One machine trains this job. The optimizer has stepped before the last batch" in caplog.text
 
 
 def test_start_after_the_end_stays_within_the_schedule(tmp_path, monkeypatch):

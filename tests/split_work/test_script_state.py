@@ -69,3 +69,12 @@ def test_machines_get_one_result_of_a_random_validation(job):
     assert a.count("evaluation") == b.count("evaluation") >= 3
     assert a.get("result", "step", "score") == b.get("result", "step", "score") != []
     assert a.get("end", "logged", "rate") == b.get("end", "logged", "rate")
+
+
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_machine_that_joins_into_an_evaluation_offers_its_score_to_the_others(job):
+    job.configure(hooks=["Results"], monitor="score")
+    job.run("preempted", trouble="sigterm", trouble_after=4)
+    job.run_here("late")
+
+    assert sorted(int(path.name) for path in job.mailbox.glob("job/state/score-1/*")) == [4, 8, 12]

@@ -10,6 +10,7 @@ import transformers
 import trl
 from torch.nn import functional
 
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.memory_shortage import HALVINGS, is_out_of_memory, shrink_batch
 from gradientmail_core.utils.launch_environment import REPORT
 from gradientmail_hf import GradientMailCallback
@@ -129,7 +130,6 @@ def test_lightning_gets_the_gradients_of_whole_batches(tmp_path, monkeypatch, re
     cut = fit(tmp_path / "run", Module(kind), batch)
     assert max(cut.sizes) == piece and sum(cut.sizes) == 2 * len(ROWS)
     assert find_gap(cut, fit(None, Module(kind), batch)) < 1e-5 < 1e-2 < find_gap(cut, Module(kind))
-    assert not reports("warning")
 
 
 @pytest.mark.parametrize("interval", [2, 1.0])
@@ -140,20 +140,20 @@ def test_lightning_validates_the_same_samples_after_the_same_steps(tmp_path, mon
     assert cut.validated and cut.validated == fit(None, Module("samples"), **options).validated
 
 
-@pytest.mark.parametrize(
-    ("kind", "words"),
-    [
-        ("BatchNorm", "BatchNorm"),
-        ("negatives", "compares them"),
-        ("constant", "plain mean"),
-        ("own classes", "plain mean"),
-    ],
-)
-def test_other_gradients_are_warned_about(tmp_path, monkeypatch, reports, kind, words):
+@pytest.mark.parametrize("kind", ["BatchNorm", "negatives", "constant", "own classes"])
+def test_other_gradients_are_refused_before_the_first_step(tmp_path, monkeypatch, kind):
     monkeypatch.setenv(HALVINGS, "training")
-    fit(tmp_path / "run", Module(kind))
-    (warning,) = reports("warning")
-    assert words in warning
+    module = Module(kind)
+    with pytest.raises(RunMismatch, match="a batch and for its two halves differ"):
+        fit(tmp_path / "run", module)
+    assert find_gap(module, Module(kind)) == 0 and not module.sizes
+
+
+@pytest.mark.parametrize(("kind", "words"), [("BatchNorm", "BatchNorm"), ("constant", "plain mean")])
+def test_single_samples_are_judged_by_the_graph_of_their_loss(tmp_path, monkeypatch, kind, words):
+    monkeypatch.setenv(HALVINGS, "training")
+    with pytest.raises(RunMismatch, match=words):
+        fit(tmp_path / "run", Module(kind), batch=2)
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_trainer_gets_the_gradients_of_whole_batches(
     cut, loss = train(tmp_path, kind, is_shared=True, limits=(piece, 100), **options)
     whole, whole_loss = train(tmp_path, kind, is_shared=False, **options)
     assert find_gap(cut, whole) < 1e-4 < 1e-2 < find_gap(cut, make_llama())
-    assert loss == pytest.approx(whole_loss, rel=1e-4) and not reports("warning")
+    assert loss == pytest.approx(whole_loss, rel=1e-4)
 
 
 @pytest.mark.parametrize(
@@ -274,7 +274,7 @@ def test_trl_gets_the_gradients_of_whole_batches(tmp_path, monkeypatch, reports,
     cut, piece = train_trl(tmp_path, tokenizer, name, [GradientMailCallback(tmp_path / "run", split_work=True)])
     whole, batch = train_trl(tmp_path, tokenizer, name, [])
     assert find_gap(cut, whole) < 1e-4 < 1e-3 < find_gap(cut, make_llama(len(tokenizer)))
-    assert 2 * piece == batch and not reports("warning")
+    assert 2 * piece == batch
 
 
 @pytest.mark.parametrize(

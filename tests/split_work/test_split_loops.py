@@ -49,8 +49,12 @@ def test_batch_index_and_average_follow_the_job(tmp_path):
         assert counts[-1][1] == positions[-1] - positions[0] + 1 + repeated
 
 
-def test_index_of_enumerate_is_refused_only_beside_others(tmp_path):
-    assert all("`cache[step]`" in one for one in finish(*[start(tmp_path, index="step") for _ in "ab"], code=1))
+def test_index_of_enumerate_keeps_the_job_on_one_machine(tmp_path):
+    both = [start(tmp_path, index="step") for _ in "ab"]
+    outputs = ["".join(process.communicate(timeout=280)) for process in both]
+    assert sorted(process.returncode for process in both) == [0, 1]
+    assert all("`cache[step]`" in output for output in outputs)
+    assert any("All 30 steps are merged" in output for output in outputs)
     (alone := tmp_path / "alone").mkdir()
     assert read(start(alone, 1, index="step"))[0][0] == list(range(30))
 

@@ -10,6 +10,7 @@ from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
 from tests.device import DEVICE
 from tests.toys.node import Node
+from tests.trial import is_in_trial
 
 LOSS = 5.0
 
@@ -38,7 +39,7 @@ class Table(torch.nn.Module):
 
     def forward(self, index: torch.Tensor, labels: torch.Tensor | None = None) -> dict[str, torch.Tensor]:
         toy = self.node.toy
-        if self.training:
+        if self.training and not is_in_trial():
             self._begin_batch(index)
         kept = torch.ones(len(index), device=index.device)
         if toy.dropout:

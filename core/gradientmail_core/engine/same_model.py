@@ -153,7 +153,8 @@ async def compare_models(
 
     differences: list[Difference] = []
     if run is not None:
-        differences += compare_settings(own.description, run)
+        is_compared_by_job = host.splits_work and own.description.is_mlx == run.is_mlx
+        differences += compare_settings(own.description, replace(run, training={}) if is_compared_by_job else run)
         differences += compare_scales(own.description, run)
     if fingerprint != manifest.frozen_fingerprint:
         if run is not None and _can_compare_frozen(run, manifest.frozen_fingerprint, own.description, fingerprint):
@@ -212,10 +213,10 @@ def _format_differences(differences: Sequence[Difference]) -> str:
 
 def compare_settings(own: Description, run: Description) -> Iterator[Difference]:
     """Yield the differences between two models' configurations (fatal) and training settings (not fatal)."""
-    for path, text in _compare_fields("", own.model, run.model):
+    for path, text in compare_fields("", own.model, run.model):
         cause = next((cause for word, cause in _CAUSES.items() if word in path), _CAUSES["config"])
         yield Difference(text, cause, is_fatal=True)
-    for path, text in _compare_fields("", own.training, run.training):
+    for path, text in compare_fields("", own.training, run.training):
         if path.startswith("held_out"):
             cause = "Other nodes may train on this node's validation data: split it with a fixed seed."
             yield Difference(text, cause, is_fatal=False)
@@ -223,7 +224,7 @@ def compare_settings(own: Description, run: Description) -> Iterator[Difference]
             yield Difference(text, "Unless you want that, use the same arguments on every node.", is_fatal=False)
 
 
-def _compare_fields(path: str, own: object, run: object) -> Iterator[tuple[str, str]]:
+def compare_fields(path: str, own: object, run: object) -> Iterator[tuple[str, str]]:
     """Compare two nested settings, and yield the dotted path and a message for each value that differs.
 
     Fields that only one side has are ignored. ``path`` is the name of the two values, and empty at the top.
@@ -231,7 +232,7 @@ def _compare_fields(path: str, own: object, run: object) -> Iterator[tuple[str, 
     if isinstance(own, Mapping) and isinstance(run, Mapping):
         for name in own:
             if name in run:
-                yield from _compare_fields(f"{path}.{name}" if path else name, own[name], run[name])
+                yield from compare_fields(f"{path}.{name}" if path else name, own[name], run[name])
     elif own != run and repr(own) != repr(run):  # NaN differs from itself
         yield path, f"{path}: {own!r:.{MAX_SHOWN_CHARACTERS}} here, {run!r:.{MAX_SHOWN_CHARACTERS}} in the run"
 

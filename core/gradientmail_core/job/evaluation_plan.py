@@ -11,10 +11,9 @@ from gradientmail_core.protocol.job_records import Holder
 BEFORE_START: Final = -1
 """A step number that precedes every evaluation. 0 doesn't, because a script may evaluate before it trains."""
 MAX_BACKLOG: Final = 3
-"""How many due evaluations catch up one by one after a late merge.
+"""How many due evaluations may each wait for a newer merge. Equal models would look like a plateau.
 
-Each evaluation needs a newer merge than the one before, or early stopping would see a plateau. Earlier ones are left
-out, because their model would be far from their step.
+With more, the training waits if the script decides by them. Otherwise several are made on one model.
 """
 SLOW_FACTOR: Final = 2.0
 """A node that is slower than another by this factor would delay the results, and at the job's end all nodes."""
@@ -42,6 +41,7 @@ class EvaluationPlan:
         dropped: The steps of evaluations that don't take place.
         keeps_best: Whether the script needs the best evaluated models again later.
         saves_best: Whether the script writes each new best model to disk.
+        decides: Whether the results choose the script's best model, its rates or its end.
     """
 
     find_last: Callable[[int], int] = lambda step: 0
@@ -49,6 +49,7 @@ class EvaluationPlan:
     dropped: frozenset[int] = frozenset()
     keeps_best: bool = False
     saves_best: bool = False
+    decides: bool = False
 
     def between(self, after: int, until: int) -> Sequence[int]:
         """Return the sorted steps of the evaluations with ``after < step <= until``."""

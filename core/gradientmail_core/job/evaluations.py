@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.events import EvaluationSkipped, EvaluationTakenOver, JobStopped
+from gradientmail_core.events import EvaluationTakenOver, JobStopped
 from gradientmail_core.job import evaluation_plan
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.evaluation_plan import (
@@ -202,8 +202,6 @@ class JobEvaluations:
 
         self._is_slow = False
         """Whether another node is much faster. It is remembered for the job's end, when no speeds are listed."""
-        self._has_skipped = False
-        """Whether this node has reported a skipped evaluation. It does so only once."""
         self._needs_earlier_results = False
         """Whether the script can only evaluate when it has all earlier results, so evaluations can't overlap."""
         self._is_made_by_all = False
@@ -323,14 +321,10 @@ class JobEvaluations:
             if self._needs_earlier_results and step > min(self.undecided, default=step):
                 break
 
-            first_due = next(iter(self.find_unclaimed(until)), step)
             if not await self.claim(step, merged):
                 continue  # another node has appended to the log, which may change what is due
             if abandoned is not None and abandoned.incarnation != self._host.incarnation:
                 self._host.emit(EvaluationTakenOver(abandoned.node, step))
-            elif first_due < step and not self._has_skipped:
-                self._has_skipped = True
-                self._host.emit(EvaluationSkipped(first_due))
         return self.claimed is not None
 
     async def claim(self, step: int, merged: int) -> bool:
@@ -418,7 +412,7 @@ class JobEvaluations:
     def _choose_step(self, merged: int, until: int, *, is_waiting: bool) -> int | None:
         """Return the step of the new evaluation that this node should claim now; None if it should claim none.
 
-        Each evaluation needs a newer merged model than the one before, and better-suited nodes get a head start.
+        Unless many are due, each needs a newer merged model than the one before. Better-suited nodes get a head start.
 
         Args:
             merged: How many steps are merged into this node's model.
@@ -429,10 +423,10 @@ class JobEvaluations:
         is_last_model_unknown = last is not None and last.model is None and last.step not in self.decisions.results
         lacks_newer_model = is_last_model_unknown or (last is not None and merged <= last.merged < self._steps)
         due = self.find_unclaimed(until)
-        if not due or (lacks_newer_model and not is_waiting):
+        if not due or (lacks_newer_model and not is_waiting and len(due) <= MAX_BACKLOG):
             return None
 
-        step = due[-MAX_BACKLOG:][0]  # any earlier ones are left out
+        step = due[0]
         now = self._host.clock.now()
         if self._due_since[0] != step:
             self._due_since = step, now

@@ -196,7 +196,9 @@ class JobLog:
                 while (stored := await self._get(report_key(self._next_number))) is not None:
                     self._add_stored(stored)
                 report = self._make_report()
-                if not is_forced and not self._history.is_changed_by(report):
+                # Others wait only for a node that has reported, and its first log may be the epoch's last.
+                is_unknown = host.node not in self._history.reached and bool({*self._list_trainers()} - {host.node})
+                if not (is_forced or is_unknown or self._history.is_changed_by(report)):
                     return
                 is_whole = (len(report.logs), len(report.counts)) == (len(self._logs), len(self._counts))
                 key = report_key(self._next_number)

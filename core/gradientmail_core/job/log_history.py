@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from gradientmail_core.protocol.log_reports import Count, NodeLog, Report, Value, is_amount
+from gradientmail_core.protocol.log_reports import REDUCTIONS, Count, NodeLog, Report, Value, is_amount
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 
@@ -104,7 +104,10 @@ class LogHistory:
         values = {name: _average(name, logs) for name in names}
         means = self._totals.find_means()
         for name, total in {name: total for log in logs for name, total in log.totals.items()}.items():
-            if total in means:
+            if total in REDUCTIONS:  # a node without new steps repeats old values
+                parts = [value for log in logs if log.weight and is_amount(value := log.values.get(name))]
+                values[name] = REDUCTIONS[total](parts) if parts else values[name]
+            elif total in means:
                 amount = means[total] * position
                 last_position, last_amount = self._last_totals.get(name, (0, amount))
                 if position >= last_position:  # an evaluation's log may come late

@@ -229,6 +229,11 @@ class JobShare:
         self._estimate = job.steps if self.is_complete else min(self._estimate_position(), job.steps - 1)
         self.position = max(self._estimate, position)
 
+    def renew_position(self) -> None:
+        """Estimate the job's progress again, after the node has waited before its first step."""
+        self._estimate = max(min(self._estimate_position(), self.job.steps - 1), self._estimate)
+        self.position = max(self._estimate, self.position)
+
     def add_intervals(self, intervals: Sequence[Interval]) -> None:
         """Make the step counter also stop at the ends of these intervals, instead of jumping over them."""
         self._intervals = (*self._intervals, *intervals)
@@ -540,13 +545,16 @@ class JobShare:
         self._worker.resume()
 
     def _outruns_merges(self) -> bool:
-        """Return whether the node should wait for its late merge, because more steps would cost an evaluation.
+        """Return whether the node should wait for its merge, because more steps would cost an evaluation its own model.
 
-        Each evaluation needs a newer merge, and the oldest are left out if too many are due. The node doesn't wait if
-        merges usually take that long, only if this one is unusually late, as after a crash.
+        If the script only reports its results, the node waits just for an unusually late merge, as after a crash.
         """
         due = self.evaluations.find_unclaimed(self.position + self.stride)
-        if len(due) < MAX_BACKLOG or not self._worker.awaits_merge or self.evaluations.merges_rarely:
+        if len(due) < MAX_BACKLOG or self.evaluations.merges_rarely:
+            return False
+        if self.evaluations.plan.decides:
+            return not self._worker.is_all_merged
+        if not self._worker.awaits_merge:
             return False
         measures = self._claims.find_capacity().measures
         own_steps_in_backlog = (due[MAX_BACKLOG - 1] - due[0]) / self.stride

@@ -2,7 +2,15 @@
 
 from collections.abc import AsyncIterator
 
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, SupportsNotices, check_key, find_web_address
+from gradientmail_core.mailbox.base import (
+    Body,
+    CreateOutcome,
+    Entry,
+    Mailbox,
+    SupportsNotices,
+    check_key,
+    find_web_address,
+)
 
 
 class NestedMailbox:

@@ -5,7 +5,6 @@ The launcher then starts the script again: see ``hosts/agent/node.py``. Only hos
 """
 
 import os
-from collections.abc import Callable
 from typing import Final, Literal, TypeAlias
 
 from gradientmail_core.script_hosts.reports import FAILED_ALLOCATION, report
@@ -41,12 +40,6 @@ def report_shortage(error: BaseException, work: Work, batch: int) -> None:
     if is_out_of_memory(error) and _REPORTED not in vars(error):
         vars(error)[_REPORTED] = True
         report(shortage={"work": work, "batch": batch})
-
-
-def warn_launcher(tell: Callable[[str], None], text: str) -> None:
-    """Show a warning about the smaller batches in the script's output with ``tell``, and on the user's terminal."""
-    tell(text)
-    report(warning=text)
 
 
 def count_halvings(work: Work) -> int:

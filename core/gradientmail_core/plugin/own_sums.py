@@ -121,7 +121,7 @@ class OwnSums:
                 self._cleared.add(name)
             elif now.size < before[name].size:  # a sum may begin again with an epoch
                 self._growths[name] = 0
-            elif name in probes and not probes[name].has_become(now.size):
+            elif (name in probes and not probes[name].has_become(now.size)) or _is_new_array(now, before[name]):
                 self._cleared.add(name)
             else:
                 self._growths[name] += 1
@@ -155,6 +155,11 @@ class OwnSums:
                     name = type(owner).__name__, text
                     if name not in self._cleared and (size := _measure(place[key])) is not None:
                         yield name, _Reading(place, key, place[key], size)
+
+
+def _is_new_array(now: _Reading, before: _Reading) -> bool:
+    """Return whether an array of several values was replaced. The latest outputs grow as steadily as a sum."""
+    return now.value is not before.value and math.prod(getattr(now.value, "shape", ())) > 1
 
 
 def _measure(value: Any) -> float | None:

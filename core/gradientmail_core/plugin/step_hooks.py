@@ -7,7 +7,7 @@ Special cases (Hooks):
   for an ``on_train_batch_start`` that changes the batch.
 * Tests of the counter with ``==``, ``%`` or ``in`` inside the training step are read from your source, and this
   machine's next step sees a value that it has missed. A machine that joins after ``step == N`` runs that branch late if
-  it only sets attributes. TRL's ``sync_ref_model`` and LISA catch up, too.
+  it only sets attributes, and leaves if the branch may train otherwise. TRL's ``sync_ref_model`` and LISA catch up.
 * If a hook ends an epoch early, a lone machine continues without sharing, and refuses others from then on. With several
   machines, that is an error, except in the last epoch.
 * Callbacks' states are stored after each evaluation, checkpoint and epoch, and when a machine with one process leaves.
@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, Final
 
 from gradientmail_core.plugin.attributes import do_nothing, replacing
+from gradientmail_core.script_reader.step_condition import StepCondition
 
 _MISSING_DATA: Final = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 """The errors of a hook that reads what a training step would have left, such as its outputs."""
@@ -65,13 +66,19 @@ class StepHooks:
 
     Args:
         tell: Shows a message to the user.
+        keep_alone: Leaves the job to one machine, for the given reason.
     """
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
+    def __init__(self, tell: Callable[[str], None], keep_alone: Callable[[str], None]) -> None:
         self._tell = tell
+        self._keep_alone = keep_alone
         self._replaced = ExitStack()
         self._last_counts: dict[str, int] = {}
         self._failures: dict[str, str] = {}
+
+    def report_missed(self, condition: StepCondition, text: str) -> None:
+        """Leave the job to one machine if a test that misses steps may change the training. Otherwise only say so."""
+        (self._keep_alone if condition.may_train else self._tell)(text)
 
     def show_once(self, owners: Iterable[object], hook: str, count: int) -> None:
         """Mute ``hook`` of all ``owners`` until :meth:`release`, if it has already run for this step or batch.

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from torch import nn
 from torch.optim import Optimizer
@@ -15,6 +15,7 @@ from gradientmail_core.adapters.data.loader_source import (
 from gradientmail_core.adapters.description.initial_weights import Samples
 from gradientmail_core.adapters.description.torch_description import describe_held_out, describe_learning_rates
 from gradientmail_core.adapters.description.torch_fingerprint import sample_weights
+from gradientmail_core.adapters.torch.changing_buffers import ChangingBuffers
 from gradientmail_core.adapters.torch.final_weights import FinalWeights
 from gradientmail_core.adapters.torch.lr_schedules import (
     list_schedule_lengths,
@@ -23,6 +24,7 @@ from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.adapters.torch.moving_averages import AverageWatch
 from gradientmail_core.adapters.torch.optimizers import read_defaults
 from gradientmail_core.adapters.torch.parameter_names import is_a
+from gradientmail_core.adapters.torch.script_state import ScriptState
 from gradientmail_core.adapters.torch.start_hooks import StartHooks
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.attributes import replacing
@@ -38,6 +40,15 @@ from gradientmail_core.session.driver.evaluator import Evaluator
 from gradientmail_core.session.trainings.machine_options import select_values
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS
 
+AVERAGE_IN_STEP: Final = (
+    "The training step updates a moving average, which would miss the steps of other machines. To share the job, "
+    "update it in on_train_batch_end or on_step_end."
+)
+CARRIED_RESULTS: Final = (
+    "The training step uses results of earlier batches, as from a memory bank, and each machine would have its own. If "
+    "that is fine, and they are buffers, set buffers='local'."
+)
+
 
 class TorchAccess(TrainerAccess):
     """The base of a :class:`TrainerAccess` for PyTorch: it handles weights, optimizers, unfreezing and averages.
@@ -48,16 +59,21 @@ class TorchAccess(TrainerAccess):
         options: The plugin's options.
         averages: Watches the module for frozen weights that change, which are moving averages.
         start_hooks: The script's hooks that run when the training begins.
+        optimizers: Those that train the module.
+        start_state: In a job, the script's state before the first join, for trial steps.
+        start_step: The trainer's step at that time.
     """
 
     def __init__(self, module: nn.Module, options: TrainerOptions) -> None:
         self.module: nn.Module = module
         self.options = options
         self.adapter: TorchModel | None = None
-        self._optimizers: list[Optimizer] = []
+        self.optimizers: list[Optimizer] = []
         self._unfrozen: dict[str, nn.Parameter] = {}
         self.averages = AverageWatch(module)
         self.start_hooks = StartHooks()
+        self.start_state: ScriptState | None = None
+        self.start_step = 0
 
     def adapt(self, model: nn.Module, optimizers: list[Optimizer], ask: Callable[[], list[object]]) -> TorchModel:
         """Create the ``adapter`` through which the next run reads and writes ``model``, and return it.
@@ -71,12 +87,23 @@ class TorchAccess(TrainerAccess):
         """
         trained = {*self.adapter.parameter_names, *self._unfrozen} if self.adapter is not None else ()
         buffers = self.options.buffers or DEFAULT_BUFFERS
-        self._optimizers = optimizers
+        self.optimizers = optimizers
         self.adapter = TorchModel(model, buffers=buffers, trained=trained, optimizers=optimizers, _ask_trainer=ask)
         if not trained:
             self.start_hooks.keep_initial(self.adapter)
         self.averages.forget(map(self.adapter.parameter, self.adapter.parameter_names))
         return self.adapter
+
+    def note_start(self) -> None:
+        """Copy the state that the script's step has before the job's model and counters replace the trainer's."""
+        self.start_state = ScriptState(self.list_step_owners())
+        self.start_step = self.count_steps()[0]
+
+    def list_step_owners(self) -> list[object]:
+        """Return the objects whose attributes a training step may read or change, also while it loads its batch."""
+        loader = self.find_data()
+        dataset = getattr(loader, "dataset", None)
+        return [self.module, (None if isinstance(dataset, list) else dataset, getattr(loader, "collate_fn", None))]
 
     def sample_weights(self) -> Samples:
         """Return a few values of each of the module's trained tensors, by name."""
@@ -101,7 +128,7 @@ class TorchAccess(TrainerAccess):
             held_out: The validation datasets or loaders.
             batch: The samples in an optimizer step, or None if unknown.
         """
-        defaults = [read_defaults(optimizer) for optimizer in self._optimizers]
+        defaults = [read_defaults(optimizer) for optimizer in self.optimizers]
         rates = [values.get("lr") for values in defaults]
         main_settings = {"model": type(self.module).__name__, "learning_rate": rates or None, **settings}
 
@@ -109,10 +136,10 @@ class TorchAccess(TrainerAccess):
         details.pop("lr", None)
         layers = re.sub(r" at 0x\w+", "", repr(self.module))  # the address of a function
         circumstances = {"batch size": batch, "layers": digest(layers)[:16]}
-        if self._optimizers:
-            details["optimizer"] = type(self._optimizers[0]).__name__
+        if self.optimizers:
+            details["optimizer"] = type(self.optimizers[0]).__name__
         if main_settings["learning_rate"] and not self.count_steps()[0]:
-            details["learning rates"] = f"{describe_learning_rates(self._optimizers)!s:.80}"
+            details["learning rates"] = f"{describe_learning_rates(self.optimizers)!s:.80}"
 
         for name, description in (("data", describe_held_out(data)), ("held-out data", describe_held_out(held_out))):
             main_settings[f"{name}'s samples"] = _count_rows(description) or None
@@ -138,17 +165,23 @@ class TorchAccess(TrainerAccess):
             frozen[name].requires_grad_(True)
         return True
 
-    def check_model(self, *, has_hooks: bool) -> None:
-        """Warn of unfrozen parameters that no optimizer has, and of a moving average inside the training step."""
+    def check_model(self, driver: Driver, *, has_hooks: bool) -> None:
+        """Act on what the node's first steps beside others have shown, where no trial step has.
+
+        Raises:
+            RunMismatch: The job trains unfrozen parameters that no optimizer here has.
+        """
         if names := self._find_untrained():
-            self.tell(
-                f"The job trains {names[0]}, which no optimizer on this machine has, so its steps leave that out. "
-                "Give all parameters to the optimizer from the start, also the frozen ones."
+            raise RunMismatch(
+                f"The job trains {names[0]}, which no optimizer on this machine has.",
+                "Give all parameters to the optimizer from the start, also the frozen ones.",
             )
-        if not has_hooks and self.averages.has_moved():
-            self.tell(
-                "The training step updates a moving average, and runs only for this machine's steps. So the average "
-                "reaches further back than on one machine. Update it in on_train_batch_end or on_step_end instead."
+        buffers = driver.buffers
+        if not has_hooks and driver.state.ask_leader(self.averages.has_moved):
+            driver.admission.keep_alone(AVERAGE_IN_STEP)
+        elif isinstance(buffers, ChangingBuffers) and not (driver.admission.has_tried or self.options.buffers):
+            driver.admission.keep_alone(
+                CARRIED_RESULTS if driver.state.ask_leader(buffers.list_changed_matrices) else ""
             )
 
     def watch_end(
@@ -172,7 +205,7 @@ class TorchAccess(TrainerAccess):
 
     def list_rates(self) -> list[tuple[MutableMapping[str, Any], str]]:
         """Return each parameter group of the optimizers, with the key of its learning rate."""
-        return [(group, "lr") for optimizer in self._optimizers for group in optimizer.param_groups]
+        return [(group, "lr") for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def _find_untrained(self) -> list[str]:
         """Return the names of the parameters that were passed to :meth:`unfreeze`, but that no optimizer has."""
@@ -180,8 +213,9 @@ class TorchAccess(TrainerAccess):
         return [name for name, parameter in self._unfrozen.items() if id(parameter) not in optimized_ids]
 
     def warn_about_buffers(self) -> None:
-        """Warn if some of the model's buffers aren't merged, unless the user has set the option ``buffers``."""
-        if self.options.buffers is None and self.adapter is not None and (names := self.adapter.unmerged_buffers):
+        """Warn of buffers that aren't merged, unless a job keeps them, or the user has set ``buffers``."""
+        is_left_open = self.options.buffers is None and not self.options.split_work
+        if is_left_open and self.adapter is not None and (names := self.adapter.unmerged_buffers):
             self.tell(
                 f"{len(names)} buffers (such as {names[0]}) are not merged. Each node keeps its own. To merge them, "
                 "set buffers='mean' on every node; to hide this warning, set buffers='statistics'."

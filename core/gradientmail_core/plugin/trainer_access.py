@@ -71,6 +71,10 @@ class JobLoop(ABC):
         """
         self.driver.wait_for_end()
 
+    def keep_alone(self, reason: str) -> None:
+        """After the join, let only one machine train. ``reason`` says why, and what to change."""
+        self.driver.admission.keep_alone(reason)
+
     def find_script_hooks(self) -> list[str]:
         """Return the names of the script's own hooks that run between steps, whose effects the plugin doesn't know.
 
@@ -184,8 +188,11 @@ class TrainerAccess(ABC):
         """
         return False
 
-    def check_model(self, *, has_hooks: bool) -> None:  # noqa: B027  # as above
-        """Warn the user if sharing the job treats the model differently than one machine would.
+    def note_start(self) -> None:  # noqa: B027  # as above
+        """Note the script's state for trial steps. It is called once for a job, before its first run is joined."""
+
+    def check_model(self, driver: Driver, *, has_hooks: bool) -> None:  # noqa: B027  # as above
+        """Leave the job to one machine if sharing it treats the model differently than one machine would.
 
         This is called after the node's first few steps beside other nodes. It does nothing by default.
 

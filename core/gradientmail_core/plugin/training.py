@@ -159,6 +159,8 @@ class Training:
         if not trainer.handles_sigterm:
             sigterm.exit_on_sigterm()
 
+        if is_job:
+            trainer.note_start()
         self._route = None
         if is_job and not isinstance(self._options, SessionOptions):
             self._route = JobRoute(self._options, trainer, saved, self._join_stage)
@@ -270,7 +272,7 @@ class Training:
         if job.driver.data.has_jumped:
             self._shared_steps += 1
         if self._shared_steps == SETTLING_STEPS:
-            self._trainer.check_model(has_hooks=self._has_hooks)
+            self._trainer.check_model(job.driver, has_hooks=self._has_hooks)
 
         if job.driver.position == job.driver.job.steps and not self._trainer.is_stopping():
             self.follow_unfreezing()

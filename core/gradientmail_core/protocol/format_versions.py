@@ -29,7 +29,9 @@ Every new run has the newest format.
   ``lora_scales`` in the description; a run's preset, and the merge ``Mean``; the agreements between frameworks; all
   options, ``paths``, ``adapter`` and ``is_guest`` in trainings; ``job/reports/``; a loop's objects; checksums of
   deltas and changes, without a secret; ``slow_speed`` and ``transfer_seconds`` in assignments.
-* 13: ``start`` and ``is_removed`` in trainings, ``job/stopped``, and claims of ``job/once/`` for each training.
+* 13: ``start`` and ``is_removed`` in trainings, ``job/stopped``, and claims of ``job/once/`` for each training; the
+  orders ``founder``, ``trial-step``, ``one-machine``, ``edition`` and ``buffers``; ``job/state/buffers``; reductions
+  in reports.
 """
 
 import re

@@ -6,7 +6,7 @@ They are numbered without gaps, created once, and never changed::
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeAlias, TypeGuard
 
@@ -32,6 +32,9 @@ MAX_LABEL_LENGTH: Final = 2 * MAX_TEXT_LENGTH
 LARGEST: Final = 1e100
 """The limit of amounts and integers, so that sums stay finite."""
 
+REDUCTIONS: Final[Mapping[str, Callable[[list[float]], float]]] = {"all sum": sum, "all max": max, "all min": min}
+"""In place of a total's name, these say that the nodes' values aren't averaged."""
+
 Value: TypeAlias = int | float | str | None
 _NOT_FINITE: Final = ("nan", "inf", "-inf")
 
@@ -54,7 +57,7 @@ class NodeLog:
         label: Tells the log from others at this position. Only the plugin knows what it means.
         values: The logged values by name, in their order.
         weight: How many steps the node has trained since its last log of this kind.
-        totals: For each value that is a total of the job, the name of that total.
+        totals: For each value that is a total of the job, the name of that total; or a name in ``REDUCTIONS``.
         is_shown: Whether the node was alone, and has given these values to its trackers already.
     """
 

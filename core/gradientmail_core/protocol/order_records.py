@@ -20,6 +20,15 @@ from gradientmail_core.protocol.strict_json import SHA256
 from gradientmail_core.utils.clock import Clock
 
 ORDERS = f"{JOB}orders/"
+FOUNDER = "founder"
+TRIAL = "trial-step"
+ALONE = "one-machine"
+BUFFERS = "buffers"
+"""The names of the first machine's settings, of a trial step's result, of a reason to train alone, and of buffers."""
+EDITION = "edition"
+"""Numbers the starts that have continued the job with another script. Each has its own of the first three."""
+OF_TRAINING = tuple(f"{ORDERS}{name}-" for name in (FOUNDER, TRIAL, ALONE, BUFFERS, EDITION))
+"""A fork doesn't copy these, because it may continue with another script."""
 MAX_ORDER_BYTES = 2**31
 """The indices of about 400 million samples."""
 ORDER_READS = 8

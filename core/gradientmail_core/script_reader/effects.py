@@ -5,6 +5,7 @@ A *switch* is safe: it only sets something, such as a flag. Code that may change
 
 import ast
 import re
+from collections.abc import Iterable
 from enum import IntEnum
 from types import CodeType
 from typing import Final
@@ -24,10 +25,20 @@ class Effect(IntEnum):
     """It only reads, computes or logs."""
     SWITCH = 1
     """It sets attributes, such as a flag, a learning rate or ``requires_grad``."""
-    UNKNOWN = 2
+    OUTPUT = 2
+    """It saves a file, or asks the trainer to save, evaluate or stop. That mustn't be repeated, and trains nothing."""
+    UNKNOWN = 3
     """It may do anything, such as change weights."""
-    SAVE = 3
+    UPDATE = 4
+    """It computes gradients, or lets an optimizer step."""
+    SAVE = 5
     """It saves a file, and no test of the step says when."""
+
+
+def judge_branch(effects: Iterable[Effect]) -> Effect:
+    """Return the side effect of code with these ``effects`` that a test of the step guards."""
+    found = {Effect.OUTPUT if effect is Effect.SAVE else effect for effect in effects}
+    return max(Effect.UNKNOWN, *found) if {Effect.SWITCH, Effect.OUTPUT} <= found else max(found)
 
 
 def judge_call(call: ast.Call) -> Effect:
@@ -35,6 +46,8 @@ def judge_call(call: ast.Call) -> Effect:
     name = ast.unparse(call.func).rpartition(".")[2]
     if name.startswith("save") or name == "dump":
         return Effect.SAVE
+    if name in ("step", "backward", "manual_backward"):
+        return Effect.UPDATE
     if _SWITCHING.fullmatch(name):
         return Effect.SWITCH
     return Effect.NONE if _HARMLESS.fullmatch(name) else Effect.UNKNOWN
@@ -51,7 +64,9 @@ def judge_target(node: ast.AST, code: CodeType) -> Effect:
     """
     match node:
         case ast.Attribute(ctx=ast.Store(), attr=name):
-            return Effect.UNKNOWN if re.fullmatch(r"data|weight|bias|should_\w+", name) else Effect.SWITCH
+            if name.startswith("should_"):
+                return Effect.OUTPUT
+            return Effect.UNKNOWN if name in ("data", "weight", "bias") else Effect.SWITCH
         case ast.Subscript(ctx=ast.Store(), slice=ast.Constant(value=str())):
             return Effect.SWITCH
         case ast.Name(ctx=ast.Store(), id=name) if name in (*code.co_names, *code.co_freevars):

@@ -4,7 +4,7 @@ This is for the places where no hook shows these steps: inside the training step
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 from gradientmail_core.script_reader.effects import Effect
 from gradientmail_core.script_reader.step_condition import StepCondition
@@ -12,9 +12,11 @@ from gradientmail_core.script_reader.step_condition import StepCondition
 MAX_REPEATS: Final = 32
 """How many periods of a known callback a late node repeats. The older terms of an average with TRL's weight of 0.6 are
 then far below rounding."""
+Report: TypeAlias = Callable[[StepCondition, str], None]
+"""Takes a condition that misses steps on this machine, and sentences that say so."""
 
 
-def find_switches(conditions: Sequence[StepCondition], missed: range, tell: Callable[[str], None]) -> list[int]:
+def find_switches(conditions: Sequence[StepCondition], missed: range, report: Report) -> list[int]:
     """Return the ``missed`` steps for which a late node can safely call a script's hook again, in order.
 
     These are the steps at which the hook only sets something, such as a flag or ``requires_grad``. Periodic conditions
@@ -23,7 +25,7 @@ def find_switches(conditions: Sequence[StepCondition], missed: range, tell: Call
     Args:
         conditions: The hook's tests of the step counter.
         missed: The steps from before the node has joined.
-        tell: Shows a warning. It is called for each condition that may have held, but whose code doesn't run again.
+        report: It is called for each condition that may have held, but whose code doesn't run again.
     """
     if not missed:
         return []
@@ -42,9 +44,10 @@ def find_switches(conditions: Sequence[StepCondition], missed: range, tell: Call
         safe = [step for step in due if not any(other.test is None or other.holds(step) for other in unsafe)]
         steps.update(safe)
         if safe != due or condition.test is None:
-            tell(
-                f"{condition.text} may have held before this machine joined. Its code doesn't run again, because it "
-                "could change weights or files. If it sets something that later steps need, test with >= instead."
+            report(
+                condition,
+                f"{condition.text} may have held before this machine joined, and its code isn't safe to run again. If "
+                "it sets something that later steps need, test with >= instead.",
             )
     return sorted(steps)
 
@@ -66,16 +69,14 @@ class MissedSteps:
 
     Args:
         conditions: The tests of the counter inside the training step.
-        tell: Shows a warning.
+        report: Takes each condition that can miss steps.
         step: The counter's current value.
         increment: By how much each step raises the counter.
     """
 
-    def __init__(
-        self, conditions: Sequence[StepCondition], tell: Callable[[str], None], step: int, increment: int = 1
-    ) -> None:
+    def __init__(self, conditions: Sequence[StepCondition], report: Report, step: int, increment: int = 1) -> None:
         self._conditions = conditions
-        self._tell = tell
+        self._report = report
         self._next_step = step
         self._increment = increment
         # For each condition, the counter values at which it holds, and which the script hasn't seen yet.
@@ -84,15 +85,20 @@ class MissedSteps:
         }
         self._has_begun = False
 
+    def find_obstacle(self) -> str:
+        """If the training depends on a test that no machine could follow, return why one must train."""
+        hopeless = (condition for condition in self._conditions if condition.test is None or condition.alternates)
+        return next((_describe_missing(condition) for condition in hopeless if condition.may_train), "")
+
     def begin_step(self, step: int) -> int:
         """Note that the node trains with the counter at ``step``, and return the value to show to the script.
 
-        That is the oldest value that a condition waits for and hasn't seen, or else ``step``. Warns about conditions
+        That is the oldest value that a condition waits for and hasn't seen, or else ``step``. Reports the conditions
         that can still miss steps.
         """
         missed = range(self._next_step, step, self._increment)
         # Of the steps from before the node has joined, only those are shown that are safe to repeat.
-        candidates = missed if self._has_begun else find_switches(self._conditions, missed, self._tell)
+        candidates = missed if self._has_begun else find_switches(self._conditions, missed, self._report)
         self._next_step = max(self._next_step, step + self._increment)
         self._has_begun = True
         if not (missed or any(self._unseen.values())):
@@ -100,14 +106,14 @@ class MissedSteps:
         if missed:
             for condition in self._conditions:
                 if condition.test is None or condition.alternates:
-                    self._warn(condition)
+                    self._report(condition, _describe_missing(condition))
 
         for condition, unseen in self._unseen.items():
             unseen += filter(condition.holds, (*candidates, step))
             if condition.is_periodic and len(unseen) > 2:  # the node makes fewer steps than the script needs
                 del unseen[:-1]
                 if not condition.holds(unseen[0] + self._increment):
-                    self._warn(condition)
+                    self._report(condition, _describe_missing(condition))
 
         shown = min((unseen[0] for unseen in self._unseen.values() if unseen), default=step)
         self._unseen = {
@@ -126,11 +132,13 @@ class MissedSteps:
             for condition in self._unseen
         )
 
-    def _warn(self, condition: StepCondition) -> None:
-        """Warn the user that this condition can miss steps, because the counter jumps over those of other machines."""
-        self._tell(
-            f"{condition.text} can miss steps on this machine, because the counter jumps over those of the others. "
-            "That is harmless if only a log depends on it, or if only validation reaches it. Otherwise test "
-            "global_step in a callback, where no step is missed. To alternate between kinds of steps, count this "
-            "machine's own."
+
+def _describe_missing(condition: StepCondition) -> str:
+    """Return the sentences for a condition that can miss steps, because the counter jumps over other machines'."""
+    remedy = "If the training depends on it, test global_step in a callback, where no step is missed."
+    if condition.alternates or condition.effect is Effect.UPDATE:
+        remedy = (
+            "To alternate between kinds of steps, count them in an attribute of your own. To accumulate gradients, use "
+            "your trainer's setting."
         )
+    return f"{condition.text} can miss steps, because a machine's counter jumps over those of the others. {remedy}"

@@ -31,6 +31,7 @@ class ScriptLoop:
         caches: Expressions such as ``latents[index]``, which look something up by the batch's index.
         averages: The moving averages that the loop updates in each step.
         has_break: Whether the loop contains a ``break`` or a ``return``.
+        decides_by_count: Whether the first of the ``warnings`` is about a count on which the training may depend.
     """
 
     conditions: Sequence[StepCondition] = ()
@@ -39,6 +40,7 @@ class ScriptLoop:
     averages: Sequence[LoopAverage] = ()
     has_break: bool = False
     counter_warnings: Sequence[str] = ()
+    decides_by_count: bool = False
 
     @property
     def awaited(self) -> list[StepCondition]:
@@ -91,7 +93,11 @@ def read_loop(
         if not has_own_counter:
             return ScriptLoop()
         counted = "global_step", code.co_name
-        return ScriptLoop(warnings=[_describe_counter(*counted)], counter_warnings=[_describe_late_counter(*counted)])
+        return ScriptLoop(
+            warnings=[_describe_counter(*counted)],
+            counter_warnings=[_describe_late_counter(*counted)],
+            decides_by_count=True,
+        )
 
     # Find the loops around the running line, outermost first.
     loops = [node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)]
@@ -126,7 +132,9 @@ def read_loop(
     averages = list(find_averages(batch_loop, values))
     has_break = any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(batch_loop))
     caches = find_caches(batch_loop, values, batches)
-    return ScriptLoop(conditions, warnings, caches, averages, has_break, counter_warnings)
+    return ScriptLoop(
+        conditions, warnings, caches, averages, has_break, counter_warnings, bool(counter_lines or count_lines)
+    )
 
 
 def find_caches(loop: ast.AST, values: Mapping[str, Any], batches: int) -> list[str]:

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final
 
-from gradientmail_core.script_reader.effects import Effect, judge_call, judge_target
+from gradientmail_core.script_reader.effects import Effect, judge_branch, judge_call, judge_target
 from gradientmail_core.script_reader.expression import PURE_FUNCTIONS, Unreadable, compute, is_of_library
 from gradientmail_core.script_reader.source import parse_code
 
@@ -55,6 +55,13 @@ class StepCondition:
     alternates: bool = False
     counts_batches: bool = False
     effect: Effect | None = None
+
+    @property
+    def may_train(self) -> bool:
+        """Whether the code that depends on the test may change the training. The batch's index mostly times logs."""
+        if self.alternates or self.effect is Effect.UPDATE:
+            return True
+        return not self.counts_batches and self.effect not in (Effect.NONE, Effect.OUTPUT)
 
     def holds(self, step: int) -> bool:
         """Return whether the condition is known to hold when the counter shows ``step``."""
@@ -134,8 +141,7 @@ class ConditionReader(ast.NodeTransformer):
         is_negated = any(isinstance(part, ast.NotEq | ast.NotIn) for part in ast.walk(node.test))
         only_skips = isinstance(node.body[0], ast.Return | ast.Continue | ast.Pass)
         if in_test and not is_negated and not only_skips:
-            # SAVE is only for saving that no test of the step guards, so the body's effect is UNKNOWN at most.
-            body_effect = min(max(self.effects[first_effect:]), Effect.UNKNOWN)
+            body_effect = judge_branch(self.effects[first_effect:])
             self.effects[first_effect:] = [body_effect]
             in_test = [replace(condition, effect=body_effect) for condition in in_test]
 

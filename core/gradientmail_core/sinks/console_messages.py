@@ -14,7 +14,6 @@ from typing import Final
 from gradientmail_core.events import (
     CheckpointOverruled,
     CostExpected,
-    EvaluationSkipped,
     EvaluationTakenOver,
     Event,
     FragmentAligned,
@@ -256,7 +255,6 @@ class Reporter(Sink):
                 | WorkRepeated()
                 | JobStopped()
                 | EvaluationTakenOver()
-                | EvaluationSkipped()
                 | QualityUnknown()
             ):
                 return str(event)

@@ -89,7 +89,7 @@ class LoadedFiles:
         for module in list(sys.modules.values()):
             with suppress(AttributeError, OSError):
                 name = object.__getattribute__(module, "__file__")  # which doesn't wake a lazy module
-                if isinstance(name, str) and name.endswith(".py") and not _is_library(name):
+                if isinstance(name, str) and name.endswith(".py") and not is_library(name):
                     path = self._remember(os.path.realpath(name))
                     if process_start < os.path.getmtime(path) <= time.time():  # a later time is a clock's error
                         self.versions[path] = None
@@ -102,7 +102,7 @@ class LoadedFiles:
         """Handle one of Python's audit events."""
         if event == "exec":
             name = getattr(args[0], "co_filename", "")
-            if name.endswith(".py") and not _is_library(name):
+            if name.endswith(".py") and not is_library(name):
                 self._remember(os.path.realpath(name))
         elif event == "os.rename":  # source, destination
             self._note_write(os.fsdecode(args[1]), truncates=False)
@@ -114,7 +114,7 @@ class LoadedFiles:
 
     def _note_read(self, name: str) -> str | None:
         """Remember a small source file at its first reading, and return its real path. Return None for other files."""
-        if not name.endswith(SOURCES) or _is_library(name) or self._read_bytes > MEMORY_BYTES:
+        if not name.endswith(SOURCES) or is_library(name) or self._read_bytes > MEMORY_BYTES:
             return None
         path = os.path.realpath(name)
         if path in self._read_paths or not os.path.isfile(path) or (size := os.path.getsize(path)) > SOURCE_BYTES:
@@ -159,7 +159,8 @@ def read_as_loaded(path: str | os.PathLike[str]) -> bytes | None:
     return versions[real_path] if real_path in versions else _read(real_path)
 
 
-def _is_library(name: str) -> bool:
+def is_library(name: str) -> bool:
+    """Return whether a file belongs to Python, to an installed package or to GradientMail."""
     return name.startswith(_STANDARD_LIBRARY) or _PACKAGE.search(name) is not None
 
 

@@ -12,6 +12,7 @@ class Steps:
     def __init__(self, steps, orders):
         self.steps, self.orders, self.current = list(steps), orders, 0
         self.compares_data = self.has_jumped = True
+        self.edition = ""
         self.progress = Progress(NO_STEPS, NO_STEPS, 0, has_company=True)
         self.warnings = []
 

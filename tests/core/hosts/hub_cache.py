@@ -119,7 +119,7 @@ class Computer:
             trains_here=trains_here,
             has_ended=lambda: self.has_ended,
             is_included=lambda path: str(path) in included,
-            texts=[b"from_pretrained('lab/model')", b"dataset: Lab/Data", b"load_dataset('json')"],
+            texts=[b"from_pretrained('lab/model')", b"data: [Lab/Data, lab/MyData]", b"load_dataset('json')"],
         )
         self.number = self.supply.admit(self)
         self._listener = socket.create_server(str(folder / "s"), family=socket.AF_UNIX)

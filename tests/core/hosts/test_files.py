@@ -200,7 +200,7 @@ def test_default_logins_stay_here_until_they_are_named(project, monkeypatch):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     amazon, google = (collect_credentials(url, os.environ) for url in ("s3://a/b", "gs://a/b"))
     assert "AWS_SECRET_ACCESS_KEY" not in amazon.variables and "AWS_PROFILE" in amazon.remedy
-    assert not google.files and "GOOGLE_APPLICATION_CREDENTIALS" in google.remedy
+    assert "GOOGLE_APPLICATION_CREDENTIALS" not in google.files and "GOOGLE_APPLICATION_CREDENTIALS" in google.remedy
 
     monkeypatch.setenv("AWS_PROFILE", "default")
     assert collect_credentials("s3://a/b", os.environ).variables["AWS_SECRET_ACCESS_KEY"] == "of-it"

@@ -108,8 +108,8 @@ def test_faster_host_with_stale_data_is_refused_and_trains_after_the_remedy(lab,
     user.hold()
 
     command = user.run("--on", "gpu", *PYTHON, *flags, *TRAIN, HOME=str(home))
-    command.wait_for("gpu: the script has failed")
-    assert re.search(r"RunMismatch.*100.*70|RunMismatch.*70.*100|RunMismatch.*length", command.output)
+    command.wait_for("gpu: is left out.")
+    assert re.search(r"is left out.*(100.*70|70.*100|length)", command.output)
     (host.home / "count").write_text("100")
     user.run("--on", "gpu", *PYTHON, *flags, *TRAIN, HOME=str(home)).finish()
     command.wait_for("First merge")

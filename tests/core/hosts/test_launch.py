@@ -79,7 +79,8 @@ def test_job_outlives_cuts_crashes_and_ctrl_c(lab, user):
 
     user.write("train.py", script)
     (user.find_copy("cut") / "stale.ckpt").touch()
-    second = user.run("--on", "cut,killed", "--resume", *PYTHON, *TRAIN)
+    # With min_nodes, the command waits for each host's result.
+    second = user.run("--on", "cut,killed", "--resume", "--min-nodes=2", *PYTHON, *TRAIN)
     second.wait_for("cut: has joined", "killed: has joined")
     user.let_go(None, "cut", "killed")
     output = second.finish()

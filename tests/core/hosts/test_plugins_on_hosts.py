@@ -13,6 +13,7 @@ from gradientmail_core.session.admin.download import download_model
 pytestmark = pytest.mark.slow
 
 MODULE = """
+import os, traceback
 import lightning, torch, transformers
 
 class Module(lightning.LightningModule):
@@ -21,7 +22,8 @@ class Module(lightning.LightningModule):
         self.model = transformers.AutoModelForCausalLM.from_pretrained("model").train()
 
     def training_step(self, batch):
-        with open("trained.txt", "a") as notes:
+        is_trial = any(frame.filename.endswith("torch_trial.py") for frame in traceback.extract_stack())
+        with open(os.devnull if is_trial else "trained.txt", "a") as notes:
             notes.write("".join(f"{row[0]}\\n" for row in batch.tolist()))
         return self.model(batch, labels=batch).loss
 

@@ -164,7 +164,7 @@ def test_included_part_of_an_excluded_folder_is_sent_and_idle_patterns_are_named
     write("data/small/a", "data/small/b.ckpt", "data/large", ".git/config")
     found = read(exclude=["./data,*.ckpt", "patinets", ".git", "data\\raw"], include=["data/small"])
     assert list_sent(found) == {"data/small/a"}
-    assert found.describe([])[1] == "--exclude matches nothing with patinets, 'data\\raw'."
+    assert found.describe([])[1] == "Check what you exclude, because no file matches patinets, 'data\\raw'."
 
 
 def test_advised_path_leads_to_the_hosts_copy(tmp_path):

@@ -76,7 +76,8 @@ def test_bad_value_is_named(line, named):
 
 
 @pytest.mark.parametrize(
-    "name", ["tool.GradientMail", "tool.gradient-mail", "tool.gradientmail-trainers", "tools.gradientmail", "gradientmail"]
+    "name",
+    ["tool.GradientMail", "tool.gradient-mail", "tool.gradientmail-trainers", "tools.gradientmail", "gradientmail"],
 )
 def test_misspelled_table_is_named(name):
     Path("pyproject.toml").write_text(f"[tool.ruff]\n[{name}]\nexclude = ['patients']")
@@ -84,7 +85,16 @@ def test_misspelled_table_is_named(name):
         add_project_options(PLAIN, {})
 
 
-@pytest.mark.parametrize("text", ["[tool.uv.sources]\ngradientmail-trainers = {path = '..'}", "", "[project]\nname = 'a'", "tool = 1", "not = = toml"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[tool.uv.sources]\ngradientmail-trainers = {path = '..'}",
+        "",
+        "[project]\nname = 'a'",
+        "tool = 1",
+        "not = = toml",
+    ],
+)
 def test_file_without_the_table_changes_nothing(text):
     Path("pyproject.toml").write_text(text)
     assert add_project_options(PLAIN, {}) == PLAIN and not read_project_hosts()

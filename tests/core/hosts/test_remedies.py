@@ -72,6 +72,5 @@ def test_advice_names_the_path_on_this_computer(tmp_path, monkeypatch, missing, 
 
 
 def test_refusal_keeps_its_own_remedy(tmp_path):
-    (tmp_path / "log").write_text("gradientmail_core.errors.RunMismatch: It differs. Send yours.\n")
-    text = describe_end(NodeState(code=1), tmp_path / "log")
-    assert "Send yours." in text and "Mend that" not in text
+    (tmp_path / "log").write_text("  raise\ngradientmail_core.errors.RunMismatch: It differs. Send yours.\n")
+    assert describe_end(NodeState(code=1), tmp_path / "log") == "is left out. It differs. Send yours."

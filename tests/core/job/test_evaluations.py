@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.events import EvaluationSkipped, EvaluationTakenOver
+from gradientmail_core.events import EvaluationTakenOver
 from gradientmail_core.protocol.decision_log import read_decisions
 from gradientmail_core.tools.sim.evaluating_script import Script, check_scripts
 from gradientmail_core.tools.sim.node import wait_until_done
@@ -78,14 +78,16 @@ async def test_abandoned_evaluation_is_repeated_on_the_same_model(loop, hangs):
     assert loop.time() < (160 if hangs else 110)
 
 
-async def test_rare_merges_show_no_false_plateau(loop):
-    cluster = Cluster(loop, 100, DiLoCo(sync_every=10, overlap_steps=None))
-    nodes = [cluster.start(name, script=Script(2, 0.1, 100)) for name in "ab"]
-    models = [result.metrics["digest"] for result in await finish(nodes)]
+@pytest.mark.parametrize("patience", [None, 1000])
+async def test_rare_merges_cost_no_evaluation_and_show_no_false_plateau(loop, patience):
+    cluster = Cluster(loop, 100, DiLoCo(sync_every=20, overlap_steps=None))
+    nodes = [cluster.start(name, script=Script(5, 0.1, 100, patience=patience)) for name in "ab"]
+    results = await finish(nodes)
 
+    assert [result.step for result in results] == list(range(5, 101, 5))
+    models = [result.metrics["digest"] for result in results]
     before_end = [model for model in models if model != models[-1]]
-    assert len(before_end) == len(set(before_end)) >= 3
-    assert 1 <= count_events(nodes, EvaluationSkipped) <= 2
+    assert (len(set(before_end)) == len(before_end) >= 16) == (patience is not None)
 
 
 async def test_crash_of_the_aggregator_costs_no_evaluation(loop):

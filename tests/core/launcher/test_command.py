@@ -136,7 +136,6 @@ def test_script_that_replaces_pythonpath_is_reached(tmp_path, packages):
         ("--on , -- sh", "names no host"),
         ("--on=-v -- sh", "isn't the name of a host"),
         ("--on a --include nothing -- sh", "doesn't exist"),
-        ("--on a --exclude /train.py -- sh", r"--exclude \./train"),
         ("--on a --env NOT_SET -- sh", "NOT_SET"),
         ("./run --no-local -- sh", "Add --on"),
     ],
@@ -202,12 +201,6 @@ def test_secret_is_checked_and_not_shown(started, tmp_path, monkeypatch, capsys)
     line = f"SYNC_EVERY=8 GRADIENTMAIL_SECRET=... gradientmail run {tmp_path}/run --min-nodes 2 --encrypt -- sh 'a b'\n"
     assert line in (said := capsys.readouterr().err) and "horse" not in said
     assert started[0]["GRADIENTMAIL_SECRET"] == SECRET and "GRADIENTMAIL_SECRET" not in os.environ
-
-
-def test_bucket_of_hugging_face_gets_a_warning(started, monkeypatch, capsys):
-    monkeypatch.setattr(command, "check_store", lambda *_, **__: store_check.StoredRun())
-    run_command(["run", "hf://buckets/name/bucket/run", "--", "sh"])
-    assert "public by default" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ class Script:
 
 
 def test_counter_that_stands_still_repeats_no_hook():
-    script, hooks = Script(), StepHooks(pytest.fail)
+    script, hooks = Script(), StepHooks(pytest.fail, pytest.fail)
     for step in (1, 2, 2, 1, 3):
         hooks.show_once([script], "collect", step)
         script.collect(step)
@@ -31,7 +31,7 @@ def test_counter_that_stands_still_repeats_no_hook():
 
 
 def test_hook_without_its_outputs_is_named_and_its_own_error_is_raised():
-    script, hooks = Script(), StepHooks((told := []).append)
+    script, hooks = Script(), StepHooks((told := []).append, pytest.fail)
     hooks.tolerate([script], "consume")
     hooks.tolerate([script], "give_up")
     script.consume()
@@ -55,7 +55,7 @@ def test_hook_without_its_outputs_is_named_and_its_own_error_is_raised():
 def test_failure_of_the_device_is_raised(library_call):
     script = Script()
     script.generate = lambda: library_call()
-    hooks = StepHooks(pytest.fail)
+    hooks = StepHooks(pytest.fail, pytest.fail)
     hooks.tolerate([script], "generate")
     with pytest.raises(RuntimeError):
         script.generate()

@@ -83,6 +83,8 @@ class JobSteps(Protocol):
     """Whether this node has ever trained a step out of sequence, as after skipping another node's step."""
     compares_data: bool
     """False with ``own_order=False``, where the script looks after each node's data and seeds itself."""
+    edition: str
+    """Begins the names of the first node's digests. It changes when the user continues the job with other data."""
 
     def upcoming(self) -> Iterator[int]:
         """Yield the step that is being trained, and then this node's later steps, for as long as it gets any.

@@ -8,10 +8,9 @@ Special cases (Data):
 
 * A host with halved batches cuts each batch into pieces. Hooks for a batch run for each piece, and Lightning's
   ``batch_idx`` counts pieces. An evaluation's batches are halved separately, which can change its mean loss slightly.
-* A compiled loss, or a mean that counts padding, is weighted by samples, with a warning. If two counts match by chance,
-  an early batch can get slightly wrong weights.
-* GRPO's ``loss_type="bnpo"``, the balancing loss of a mixture of experts, and mixup in ``collate_fn`` are computed
-  within each piece, without a warning. GRPO needs as much memory for generating as before.
+* A trial step shows whether the pieces give the whole batch's gradient. Without one, as for a stream, the host leaves
+  if its loss isn't a plain mean, or has BatchNorm or a table of similarities. GRPO's ``loss_type="bnpo"`` and mixup in
+  ``collate_fn`` are computed within each piece. GRPO needs as much memory for generating as before.
 * Batches aren't halved on your own computer, in hand-written and Accelerate loops, in mlx-lm, with Lightning's manual
   optimization or several loaders, in a dataset that makes its own batches, or in GRPO with a stream or reused
   completions.
@@ -20,7 +19,7 @@ Special cases (Data):
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -29,14 +28,11 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from gradientmail_core.adapters.data.batch_cutter import BatchCutter
-from gradientmail_core.adapters.torch.loss_graph import Term, compares_samples
+from gradientmail_core.adapters.torch.loss_graph import Term, compares_samples, read_terms
+from gradientmail_core.errors import RunMismatch
 
 _MASKED_LABEL: Final = -100
-_REMEDY: Final = "To avoid that, use a card with more memory."
-_UNCLEAR: Final = (
-    "Its loss is compiled, or isn't a plain mean over samples or labels. So the parts of a batch may count differently "
-    f"than in the whole batch. {_REMEDY}"
-)
+_REMEDY: Final = "Use a card with more memory, or give the script a smaller batch on all machines."
 
 
 class Tally(NamedTuple):
@@ -65,21 +61,24 @@ class Share(NamedTuple):
 
 
 class PieceWeights:
-    """Finds the share that each piece has in the loss of its batch, and warns where pieces can't replace the batch.
+    """Finds the share that each piece has in the loss of its batch, and refuses pieces that can't replace the batch.
 
     A plugin reads each step's batches through :meth:`follow`, and calls :meth:`find_share` once for each of them.
 
     Args:
         cutter: Has cut the batches.
         model: The model that is trained.
-        warn: Shows a warning. It is called at most once.
+
+    Attributes:
+        needs_graph: Whether a piece has got a weight that a loss with an unclear graph wouldn't have got.
     """
 
-    def __init__(self, cutter: BatchCutter, model: nn.Module, warn: Callable[[str], None]) -> None:
-        self._cutter = cutter
+    def __init__(self, cutter: BatchCutter, model: nn.Module) -> None:
+        self.cutter = cutter
         self._model = model
-        self._warn = warn
-        self._has_warned = False
+        self.needs_graph = False
+        self._allows_unclear = False
+        self._chosen: set[Tally | None] = set()
         self._has_checked_samples = False
         self._waiting: deque[tuple[_Batch, int]] = deque()
         """The pieces that were read and not yet trained, each with its number in its batch."""
@@ -87,10 +86,28 @@ class PieceWeights:
         self._ratios: dict[tuple[Tally | None, int], float] = {}
         """The first divisor of each term, relative to the count of a tally, or with None to the samples."""
 
+    def copy_for_trial(self, sizes: list[int]) -> "PieceWeights":
+        """Return the weights for one batch with pieces of these ``sizes``. They refuse nothing, and teach these."""
+        weights = PieceWeights(BatchCutter(), self._model)
+        weights.cutter.sizes = [sizes]
+        weights._refuted = self._refuted
+        weights.trust(needs_graph=False)
+        return weights
+
+    @property
+    def has_erred(self) -> bool:
+        """Whether a piece was weighted by a count that has only matched by chance, as a later piece has shown."""
+        return not self._chosen.isdisjoint(self._refuted)
+
+    def trust(self, *, needs_graph: bool) -> None:
+        """Note that pieces have given the whole batch's gradient. ``needs_graph`` is that of their weights."""
+        self._has_checked_samples = True
+        self._allows_unclear = not needs_graph
+
     def follow(self, pieces: Iterator[object]) -> Iterator[object]:
         """Yield the ``pieces`` of the current step. Those of one batch are loaded together."""
         self._waiting.clear()
-        for sizes in self._cutter.sizes:
+        for sizes in self.cutter.sizes:
             batch = _Batch(list(itertools.islice(pieces, len(sizes))), sizes)
             self._waiting += [(batch, number) for number in range(len(sizes))]
             yield from batch.pieces
@@ -100,6 +117,7 @@ class PieceWeights:
         """Pass over the next piece, whose loss needs no weight."""
         if self._waiting:
             self._waiting.popleft()
+            self.needs_graph = True
 
     def find_share(self, terms: Sequence[Term]) -> Share:
         """Return the share of the next piece in its batch's loss, given the ``terms`` of its own loss."""
@@ -108,9 +126,10 @@ class PieceWeights:
         batch, number = self._waiting.popleft()
         samples = batch.sizes[number]
         if len(batch.sizes) == 1 or (terms and all(term.is_summing_loss and not term.divisors for term in terms)):
+            self.needs_graph = True
             return Share(1.0, is_mean=False)
         if terms and all(_is_sum_of(term, samples) and not term.divisors for term in terms):
-            self._warn_once(_UNCLEAR)  # it may have been divided before the sum
+            self._refuse_unclear()  # it may have been divided before the sum
             return Share(1.0, is_mean=False)
 
         if number == 0:
@@ -124,16 +143,19 @@ class PieceWeights:
         # A piece without padding fits several tallies. The loss most likely has the one that masks the most.
         tallies = [way for way in batch.counts if way not in self._refuted]
         tally = min(tallies, key=lambda way: sum(batch.counts[way]), default=None)
+        self._chosen.add(tally)
         counts = batch.sizes if tally is None else batch.counts[tally]
 
         is_mean = any(_is_mean(term, counts[number], samples) for term in terms)
         has_other_sum = any(_is_sum_of(term, samples) and not _is_mean(term, counts[number], samples) for term in terms)
         if not is_mean or has_other_sum or not self._keeps_ratios(terms, tally, counts[number]):
-            self._warn_once(_UNCLEAR)
-        return Share(counts[number] / (sum(counts) or 1), is_mean)
+            self._refuse_unclear()
+        factor = counts[number] / (sum(counts) or 1)
+        self.needs_graph |= not math.isclose(factor, samples / sum(batch.sizes))
+        return Share(factor, is_mean)
 
     def check_samples(self, loss: Tensor, known_cause: str = "") -> None:
-        """Warn if the samples of a batch affect each other. Only the first piece of a cut batch is looked at.
+        """Raise :class:`RunMismatch` if no trial has cleared the loss, and the first piece's samples affect each other.
 
         Args:
             loss: The loss of the next piece.
@@ -149,10 +171,12 @@ class PieceWeights:
             cause = "BatchNorm"
         elif not cause and compares_samples(loss, batch.sizes[number]):
             cause = "a loss that compares them"
+        elif not cause and _has_term_of_batch(read_terms(loss), batch.sizes[number]):
+            cause = "one of the terms of its loss, as far as can be told"
         if cause:
-            self._warn_once(
-                f"The samples of a batch affect each other, through {cause}. So its smaller batches give other "
-                f"gradients, which can make the model worse. {_REMEDY}"
+            raise RunMismatch(
+                f"This machine's memory holds only parts of a batch, whose samples affect each other through {cause}.",
+                _REMEDY,
             )
 
     def _count(self, pieces: Sequence[object], terms: Sequence[Term]) -> dict[Tally, list[float]]:
@@ -191,11 +215,14 @@ class PieceWeights:
                     return False
         return True
 
-    def _warn_once(self, text: str) -> None:
-        """Show a warning, unless one was shown before."""
-        if not self._has_warned:
-            self._has_warned = True
-            self._warn(text)
+    def _refuse_unclear(self) -> None:
+        """Raise :class:`RunMismatch` for a loss whose graph doesn't show its weight, unless a trial allows it."""
+        if not self._allows_unclear:
+            raise RunMismatch(
+                "This machine's memory holds only parts of a batch. Its loss is compiled, or isn't a plain mean over "
+                "samples or labels, so they would count differently than in the whole batch.",
+                _REMEDY,
+            )
 
 
 def scale_loss(loss: Tensor, factor: float) -> Tensor:
@@ -212,6 +239,11 @@ def _is_mean(term: Term, count: float, samples: int) -> bool:
 def _is_sum_of(term: Term, samples: int) -> bool:
     """Return whether a term adds up values of the piece's samples, as far as its shape shows."""
     return term.is_summing_loss or term.summed[:1] == (samples,)
+
+
+def _has_term_of_batch(terms: Sequence[Term], samples: int) -> bool:
+    """Return whether one of several terms may be about the whole batch, as a balancing loss is."""
+    return len(terms) > 1 and (samples == 1 or not all(term.is_mean or _is_sum_of(term, samples) for term in terms))
 
 
 def _is_mask(tensor: Tensor) -> bool:

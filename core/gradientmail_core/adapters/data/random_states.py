@@ -108,6 +108,12 @@ def find_own_generators(dataset: object) -> list[Generator]:
     return generators
 
 
+def is_generator(value: object) -> bool:
+    """Return whether ``value`` is a random generator of Python, NumPy or PyTorch."""
+    torch_generator = getattr(sys.modules.get("torch"), "Generator", None)
+    return type(value) in (random.Random, np.random.RandomState, np.random.Generator, torch_generator)
+
+
 def _wrap_bit_generator(bits: np.random.BitGenerator) -> Generator:
     """Return the functions that save, restore and seed a NumPy bit generator in place."""
     set_state = partial(setattr, bits, "state")

@@ -1,13 +1,12 @@
 """Checks that an index means the same sample on all nodes, because they exchange only indices.
 
-The first node publishes digests of some samples, the *probes*. A node whose samples differ searches its dataset for
-them. If it has none of them, it was given data of its own, and may train. Otherwise it is refused: some samples would
-be trained twice, and others never.
+The first node publishes digests of some samples, the *probes*. A node whose samples differ is refused: some samples
+would be trained twice and others never, or the model would learn a mix.
 
 Special cases (Data):
 
-* Only some samples are compared, so a few changed rows can be missed. A wholly different dataset of the same length, or
-  other preprocessing, gets only a warning. A dataset that counts its reads also counts those for the comparison.
+* Only some samples are compared, so a few changed rows can be missed. A dataset that counts its reads also counts those
+  for the comparison.
 * Dropout, noise and augmentation differ in each step, even with one seed on all machines. Seed a ``torch.Generator`` of
   your own with ``session.data_seed(42)``.
 """
@@ -16,7 +15,6 @@ import itertools
 import logging
 import math
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -48,14 +46,6 @@ MAX_PROBES: Final = 2048
 """More samples also show a few changed rows."""
 PROBE_SECONDS = 0.5
 """How long a node reads probes beyond the minimum. That hardly delays the start."""
-SEARCH_SECONDS: Final = 20.0
-"""How long a node with other samples looks for the run's. It stays well below the timeouts of the other nodes."""
-EXPECTED_FINDS: Final = 20
-"""The search ends when the same data would have shown this many probes."""
-COMMON_SHARE: Final = 0.1
-"""A dataset with a larger share of the probes is the run's data. Separate data has a few duplicates, too."""
-CHANCE_FINDS: Final = 1
-"""A search that runs out of time needs more finds than this to show another order."""
 ROUNDING_SHARE: Final = 0.02
 """The share of the samples with fractions that may differ. It is many times what rounding explains."""
 OWN_DATA: Final = "own_order=False (gradientmail run --no-own-order)"
@@ -98,16 +88,15 @@ def check_samples(
 ) -> None:
     """Compare some samples of ``dataset`` with those that the first node has at the same indices.
 
-    All processes must call this, and rank 0 reads. It only warns if the samples can't be compared, if just
-    floating-point fields differ, or if the dataset is a wholly different one. It does nothing unless
-    ``job.compares_data``.
+    All processes must call this, and rank 0 reads. It only tells the user if the samples can't be compared, or if
+    just floating-point fields differ. It does nothing unless ``job.compares_data``.
 
     Args:
         run: Calls a function with the dataset, such as in a worker process. By default, that happens in this process.
         prefix: Tells several datasets of a job apart.
 
     Raises:
-        RunMismatch: The dataset has the run's samples at other indices, or only a part of them.
+        RunMismatch: The dataset has other samples, or has them at other indices.
     """
     if not job.compares_data or not len(dataset):
         return
@@ -116,7 +105,7 @@ def check_samples(
     # Compare the probes, index by index. The job's own check refuses other lengths.
     own_probes: Probes = ranks.run_on_rank_zero(lambda: call(take_probes))
     proposal: Json = {"samples": own_probes.samples, "random": own_probes.random}
-    run_probes = _parse_probes(job.agree(f"{prefix}samples-{len(dataset)}", proposal))
+    run_probes = _parse_probes(job.agree(f"{job.edition}{prefix}samples-{len(dataset)}", proposal))
     random_fields = {*own_probes.random, *run_probes.random}
     own_samples = [_select_fields(sample, random_fields) for sample in own_probes.samples]
     run_samples = [_select_fields(sample, random_fields) for sample in run_probes.samples]
@@ -148,27 +137,13 @@ def check_samples(
             )
         return
 
-    # The samples are others. Search for the run's, to tell another order from separate data.
-    ignored = random_fields.union(computed)
-    wanted = [_select_fields(sample, ignored) for sample in run_probes.samples]
-    share: float | None = ranks.run_on_rank_zero(lambda: call(partial(_find_common_share, wanted, ignored)))
-    if share is None or share > COMMON_SHARE:
-        raise RunMismatch(
-            f"This machine's dataset differs from the run's in {len(changed):,} of {len(pairs):,} compared samples, "
-            f"such as number {min(changed):,}. The machines exchange only indices, so some samples would be trained "
-            "twice, and others never.",
-            "Build it in the same way everywhere: sort lists of files, and give shuffle() and train_test_split() a "
-            "seed. For other random draws, call transformers.set_seed(0) or lightning.seed_everything(0) first. "
-            f"If each machine has its own data on purpose, pass {OWN_DATA}.",
-        )
-    if ranks.rank == 0:
-        logger.warning(
-            "GradientMail: This node's dataset differs from the first node's in all samples that were compared. So "
-            "each trains a part of its own data, and the model learns a mix of both. To change the data, stop all "
-            "machines, and give each the same. If the mix is intended, or a chat template has only written "
-            "another date, hide this with %s.",
-            OWN_DATA,
-        )
+    raise RunMismatch(
+        f"This machine's dataset differs from the run's in {len(changed):,} of {len(pairs):,} compared samples, "
+        f"such as number {min(changed):,}. They exchange only indices, so they wouldn't train the script's data.",
+        "Build it in the same way everywhere: sort lists of files, and give shuffle() and train_test_split() a "
+        "seed. For other random draws, call transformers.set_seed(0) or lightning.seed_everything(0) first. "
+        f"If each machine has its own data on purpose, pass {OWN_DATA}.",
+    )
 
 
 def take_probes(dataset: Sequence[object]) -> Probes:
@@ -206,39 +181,6 @@ def _find_computed(probes: Sequence[Selection], dataset: Sequence[object]) -> li
     places = itertools.islice(list_places(len(dataset)), min(len(probes), MIN_PROBES))
     with preserved(list_data_generators() + find_own_generators(dataset)):
         return find_computed((dataset[place] for place in places), [dict(probe) for probe in probes])
-
-
-def _find_common_share(probes: Sequence[object], ignored_fields: set[str], dataset: Sequence[object]) -> float | None:
-    """Estimate which share of the run's samples is anywhere in ``dataset``, by searching a part of it.
-
-    Args:
-        probes: The digests of the run's samples, without the ``ignored_fields``.
-
-    Returns:
-        The estimate, which may exceed 1. None if no probe is unique, or if no sample can be read.
-    """
-    missing = {probe for probe, count in Counter(probes).items() if count == 1}  # empty lines are in any text
-    wanted = len(missing)
-    if not wanted:
-        return None
-
-    searched = 0
-    deadline = time.monotonic() + SEARCH_SECONDS
-    limit = min(max(EXPECTED_FINDS * len(dataset) // wanted, len(probes)), len(dataset))
-    places = itertools.islice(list_places(len(dataset)), limit)
-    generators = list_data_generators() + find_own_generators(dataset)
-    with preserved(generators):
-        for [sample] in _digest_samples(dataset, generators, places, times=1):
-            missing.discard(_select_fields(sample, ignored_fields))
-            searched += 1
-            finds = wanted - len(missing)
-            if finds > COMMON_SHARE * wanted * limit / len(dataset):  # the rest can't bring it below that share
-                break
-            if time.monotonic() > deadline:
-                if finds <= CHANCE_FINDS:
-                    return 0.0
-                break
-    return (1 - len(missing) / wanted) * len(dataset) / searched if searched else None
 
 
 def _digest_samples(

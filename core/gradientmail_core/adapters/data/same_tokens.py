@@ -14,10 +14,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from gradientmail_core.adapters.data.random_states import find_own_generators, list_data_generators, preserved
-from gradientmail_core.adapters.data.same_samples import MIN_PROBES, PROBE_SECONDS, SEARCH_SECONDS, list_places
+from gradientmail_core.adapters.data.same_samples import MIN_PROBES, PROBE_SECONDS, list_places
 
 logger = logging.getLogger("gradientmail")
 
+SEARCH_SECONDS: Final = 20.0
+"""How long a node looks for the samples of another. It stays well below the timeouts of the other nodes."""
 MAX_ROWS: Final = 128
 """If 3 % of a dataset's rows differ, a sample of this size finds one 49 times in 50."""
 SHORTEST_PREFIX: Final = 8

@@ -26,7 +26,7 @@ from gradientmail_core.adapters.data.kept_data import KeptData
 from gradientmail_core.adapters.data.random_states import OwnRandomState, list_data_generators
 from gradientmail_core.adapters.data.same_samples import OWN_DATA, check_samples
 from gradientmail_core.adapters.data.sample_digests import digest_content, split_batch
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.step_shape import StepShape, make_step_mismatch
@@ -284,20 +284,23 @@ class StreamSource(BatchSource):
             own_digests = [*map(_identify, batch["batches"])]
         else:
             own_digests = self._ranks.gather(_identify(batch))
-        run_digests = job.agree(f"{self.prefix}first-batch-{number}", own_digests)
+        run_digests = job.agree(f"{job.edition}{self.prefix}first-batch-{number}", own_digests)
         if not _are_same(own_digests, run_digests) and self._is_same_stream:
             self._use_own_stream(job)
 
     def _use_own_stream(self, job: JobSteps) -> None:
-        """Note that this node's stream differs from the first node's, so that it skips no more steps, and warn."""
-        self._is_same_stream = False
-        if self._ranks.rank == 0 and job.compares_data:
-            logger.warning(
-                "GradientMail: This node's stream differs from that of the first one. They still share the steps, "
-                "but some samples may be trained twice, and others never. To avoid that, give the stream the same "
-                "files, seed and workers on every machine. If each has its own data, pass %s.",
-                OWN_DATA,
+        """Note that this node's stream differs from the first node's, so that it skips no more steps.
+
+        Raises:
+            RunMismatch: The user hasn't said that it may differ.
+        """
+        if job.compares_data:
+            raise RunMismatch(
+                "This machine's stream differs from the job's, so samples would be repeated or left out.",
+                "Give the stream the same files, seed and workers on every machine. If each has its own data on "
+                f"purpose, pass {OWN_DATA}.",
             )
+        self._is_same_stream = False
 
 
 def _identify(batch: object) -> str:

@@ -30,6 +30,7 @@ from gradientmail_core.adapters.description.torch_output import compute_output
 from gradientmail_core.adapters.torch import deepspeed as torch_deepspeed
 from gradientmail_core.adapters.torch import optimizer_state as torch_optimizer_state
 from gradientmail_core.adapters.torch import shards as torch_shards
+from gradientmail_core.adapters.torch.changing_buffers import ChangingBuffers
 from gradientmail_core.adapters.torch.device_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
 from gradientmail_core.adapters.torch.moving_averages import LateAverages, find_copies, find_lookalikes
 from gradientmail_core.adapters.torch.optimizers import ModelOptimizers, find_outside, is_wrapper
@@ -139,7 +140,8 @@ class TorchModel:
         self.trainer_description = Description()
         """The settings that only the trainer knows. Integrations set them before :attr:`description` is read."""
         self._steps = 0
-        self._has_warned = False
+        self.unmerged_notice = ""
+        """The warning about trained tensors that no merge contains, once there are any."""
 
         # Choose the module's parameters.
         refuse_unusable_module(module)
@@ -158,6 +160,7 @@ class TorchModel:
             refuse_untrainable(tensor)
 
         # Add the buffers. All other tensors count as frozen.
+        self._keeps_own_buffers = buffers == "local"
         self._buffers = collect_buffers(module, self._attribute, buffers)
         refuse_equal_names([*trainable, *self._buffers])
         self._trainable: Mapping[str, ModelTensor] = {tensor.name: tensor for tensor in [*trainable, *self._buffers]}
@@ -214,16 +217,32 @@ class TorchModel:
     def note_joined(self) -> None:
         """Start to watch the model's moving averages, so that they can restart from the run's parameters.
 
-        Call this after the run's parameters were loaded into the model. It also logs a warning if the model uses
-        AdaLoRA.
+        Call this after the run's parameters were loaded into the model.
         """
         tensors = {tensor.name: tensor for tensor in (*self._frozen, *self._trainable.values())}
         self._averages = LateAverages(self._frozen_copies, lambda name: tensors[name].parameter)
-        if any(is_a(part, "AdaLoraModel") for part in self.module.modules()):
-            logger.warning(
-                "AdaLoRA chooses its ranks on each node, and that choice isn't merged. With several nodes, each one "
-                "saves a somewhat different adapter: evaluate the one that you keep, or use LoRA."
-            )
+
+    def list_frozen_copies(self) -> list[tuple[Tensor, Tensor]]:
+        """Return each frozen tensor that began as a copy of a trained one, together with that one."""
+        frozen = self.frozen_parameters
+        return [(frozen[name], self.parameter(source)) for name, source in self._frozen_copies.items()]
+
+    def watch_buffers(self, *, has_trained: bool) -> ChangingBuffers | None:
+        """Begin to watch the buffers that aren't merged. None if there are none, or each node keeps its own."""
+        merged = {id(tensor.parameter) for tensor in self._buffers}
+        return (
+            None if self._keeps_own_buffers else ChangingBuffers(self.module, merged, has_trained=has_trained) or None
+        )
+
+    def load_buffers(self, body: bytes, prefix: str) -> None:
+        """Write the buffers that a job has stored into the model. Their names may have a ``prefix``."""
+        ChangingBuffers(self.module, (), has_trained=False).load(body, prefix)
+
+    def find_obstacle(self) -> str:
+        """Return why several machines can't train this model, and what to change; an empty text if they can."""
+        if any(is_a(part, "AdaLoraModel") for part in _list_modules(self.module)):
+            return "AdaLoRA would choose other ranks on each machine. To share the job, use LoRA."
+        return ""
 
     @property
     def fingerprint(self) -> str | None:
@@ -403,18 +422,18 @@ class TorchModel:
         if self._steps == 1 and self._awaits_optimizer and not self._optimizers.known:
             self._optimizers.known.update(self._optimizers.find())  # the script may have made it after joining
         is_power_of_two = self._steps.bit_count() == 1
-        if not is_power_of_two or self._has_warned or self.uses_deepspeed:
+        if not is_power_of_two or self.unmerged_notice or self.uses_deepspeed:
             return
 
         merged = self._names_by_parameter()
         unmerged = [tensor for tensor in find_outside(self.module, self._optimizers.known) if tensor not in merged]
         if unmerged:
-            self._has_warned = True
-            logger.warning(
-                "The optimizer trains tensors that are not in the model and not merged, such as one of shape %s. "
-                "Give them to the optimizer before the run is joined, or make them part of the model.",
-                tuple(unmerged[0].shape),
+            self.unmerged_notice = (
+                f"The optimizer trains tensors that are not in the model and not merged, such as one of shape "
+                f"{tuple(unmerged[0].shape)}. Give them to the optimizer before the run is joined, or make them part "
+                "of the model."
             )
+            logger.warning("%s", self.unmerged_notice)
 
     def check_step(self) -> None:
         """Check that the training can be merged. Call this after each optimizer step.

@@ -28,7 +28,7 @@ MANY_SAMPLES: Final = 20
 MANY_FILES: Final = 100
 """More data files than this with one suffix in one folder are the samples of a dataset."""
 END_BYTES: Final = 1 << 20
-"""This much is searched at each end of a large file. Checkpoints have tokenizers of 20 MB, which would delay a start."""
+"""This much is searched at each end of a large file. Checkpoints have tokenizers of 20 MB, which take too long."""
 
 _CODE: Final = (".py", ".pyi", ".ipynb")
 _NEVER_SAMPLES: Final = tuple({*SOURCES, *_CODE} - {".json"})

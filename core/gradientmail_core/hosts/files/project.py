@@ -127,7 +127,8 @@ class Project:
         if advice := advise_excluding(files, self.tops):
             sentences.append(advice)
         if self.unused_patterns:
-            sentences.append(f"--exclude matches nothing with {', '.join(map(shlex.quote, self.unused_patterns))}.")
+            patterns = ", ".join(map(shlex.quote, self.unused_patterns))
+            sentences.append(f"Check what you exclude, because no file matches {patterns}.")
         sentences += _describe_private(self.left_out)
         sentences += self._warn_of_absolute_paths(words)
 
@@ -191,6 +192,7 @@ def read_project(settings: Settings) -> Project:
 
     loaded = settings.script.loaded_files if settings.script else {}
     needed = _find_named_files(settings.words).union(path for path in loaded if path.endswith(".py"))
+    needed -= {os.path.abspath(settings.variables.get(name, "")) for name in KEY_FILES}
     for path in project.left_out:
         if os.path.isfile(path) and os.access(path, os.R_OK) and not needed.isdisjoint((path, os.path.realpath(path))):
             raise _refuse_private(path)

@@ -195,8 +195,8 @@ class HubSupply:
         """Return whether the script here may still ask for a repository or dataset that the host has asked for."""
         if not self._trains_here or self._has_ended():
             return False
-        waited = time.monotonic() - host.asked_at.setdefault(name, time.monotonic())
-        return not self._loads.is_training or waited < LATE_SECONDS
+        asked_at = host.asked_at.setdefault(name, time.monotonic())
+        return not self._loads.is_training or time.monotonic() - asked_at < LATE_SECONDS
 
     def _is_settled(self, question: Question) -> bool:
         """Return whether the cache has all that it will get for the host's call."""

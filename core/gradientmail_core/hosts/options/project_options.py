@@ -109,7 +109,9 @@ def _find_table() -> tuple[Path, dict[str, Any]]:
 
 def _resembles(name: str, right_name: str) -> bool:
     """Return whether a name is the right one, or that with a longer ending, other capitals or a typing error."""
-    return name.lower().startswith(right_name) or bool(difflib.get_close_matches(name.lower(), [right_name], cutoff=0.8))
+    return name.lower().startswith(right_name) or bool(
+        difflib.get_close_matches(name.lower(), [right_name], cutoff=0.8)
+    )
 
 
 def _parse(table: Mapping[str, Any], path: Path, environment: Mapping[str, str]) -> HostRequest:

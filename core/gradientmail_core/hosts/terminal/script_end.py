@@ -27,6 +27,8 @@ _REMEDIES: Final = {
     "(RunMismatch|SchemaMismatch|ConfigurationError): ": "",  # ours end with a remedy
 }
 """Maps a pattern in the last output of a failed script to the advice that the user gets. The first match counts."""
+_REFUSAL: Final = re.compile(r"errors\.RunMismatch: (.+)", re.DOTALL)
+"""The error by which the job refuses a machine. It says why and what to change, so its traceback adds nothing."""
 _LOG_TAIL_BYTES: Final = 1 << 16
 
 FindRemedy: TypeAlias = Callable[[str], str | None]
@@ -57,6 +59,8 @@ def describe_end(state: NodeState, log: Path, find_remedy: FindRemedy | None = N
 
     output = _read_through_cause(log)
     excerpt = quote_end(output, 6)
+    if refusal := _REFUSAL.search(excerpt):
+        return " ".join(f"is left out. {refusal[1]} {_match_remedy(excerpt)}".split())
     advice = advise_on_memory(state, excerpt)
     if advice is None:
         own_remedy = find_remedy and find_remedy(quote_end(output, 20))  # an ImportError can take a dozen lines

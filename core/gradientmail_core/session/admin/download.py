@@ -4,11 +4,13 @@ import os
 import random
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
+import safetensors.numpy
 from numpy.typing import NDArray
+from safetensors import SafetensorError
 
 from gradientmail_core.adapters import adapt_model
 from gradientmail_core.compat.tape.converted_mailbox import follow_conversion
@@ -23,6 +25,7 @@ from gradientmail_core.inspect.kept_lookup import check_choice, find_final_model
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.buffer_records import read_buffers
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.fragment_plan import manifest_schema
@@ -57,6 +60,7 @@ class CommittedModel:
         job_steps: With ``split_work``, the steps of the whole job.
         files: The model's configuration files. Only an export asks for them.
         description: The run's description of the model. Only an export asks for it.
+        buffers: The unmerged buffers that the job has changed, by their names in the ``state_dict``.
     """
 
     run: str
@@ -66,6 +70,7 @@ class CommittedModel:
     job_steps: int | None = None
     files: ModelFiles | None = None
     description: Description | None = None
+    buffers: Mapping[str, NDArray[np.generic]] = field(default_factory=dict)
 
 
 class _ChosenModel(NamedTuple):
@@ -118,6 +123,9 @@ def load_latest(
                 "Create the run's model, then load it again.",
             )
         parameters, step, _ = chosen.download()
+        buffers = chosen.loop.run(read_buffers(chosen.host.mailbox, chosen.host.clock, step))
+    if buffers and hasattr(adapted, "load_buffers"):
+        adapted.load_buffers(buffers, f"{manifest_schema(chosen.run.manifest).attribute}.")
     for layout, values in zip(chosen.run.layouts, parameters, strict=True):
         pieces = tuple(piece for piece in layout.pieces if not piece.name.startswith(OUTSIDE_MODEL))
         adapted.write(replace(layout, pieces=pieces), values)
@@ -163,6 +171,7 @@ def download_model(
         description = loop.run(read_description(host, found.manifest)) if with_description else None
         files = loop.run(_read_files(host, found, required=with_files)) if with_files or with_description else None
         parameters, step, job_steps = download()
+        buffers = _decode_buffers(loop.run(read_buffers(host.mailbox, host.clock, step)))
 
     # Put the tensors together from the flat fragments. A piece is a whole tensor, or some of its rows.
     schema = manifest_schema(found.manifest)
@@ -177,7 +186,17 @@ def download_model(
     inside = {name: values for name, values in tensors.items() if not name.startswith(OUTSIDE_MODEL)}
     if found.manifest.is_mlx_adapter and not as_stored:
         inside = rename_tensors(inside, rename_for_mlx(inside))
-    return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps, files, description)
+    return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps, files, description, buffers)
+
+
+def _decode_buffers(body: bytes) -> dict[str, NDArray[np.generic]]:
+    """Return the arrays in a job's stored buffers. Raises :class:`RunMismatch` if they are damaged."""
+    try:
+        return safetensors.numpy.load(body) if body else {}
+    except (SafetensorError, KeyError) as error:
+        raise RunMismatch(
+            f"The run's buffers are damaged: {error}.", "Take the model that a machine has saved."
+        ) from None
 
 
 def download_remote_checkpoint(

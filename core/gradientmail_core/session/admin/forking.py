@@ -19,6 +19,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.protected import COPIES, PROTECTION
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.buffer_records import NEWEST_BUFFERS, encode_newest, read_buffers
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES, description_key
@@ -27,7 +28,7 @@ from gradientmail_core.protocol.job_records import Assignment, assignment_key
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, model_files_key
-from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES, ORDERS
+from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES, OF_TRAINING, ORDERS
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
 from gradientmail_core.protocol.shard_records import MAX_DIVISION_BYTES, division_key, parse_count
@@ -208,11 +209,16 @@ class ForkWriter:
         # Copy what describes the model and the order of the data.
         await self._copy(description_key(old_assignment.run), description_key(run), MAX_DESCRIPTION_BYTES)
         await self._copy(model_files_key(old_assignment.run), model_files_key(run), MAX_MODEL_FILES_BYTES)
-        orders = await list_all(model.host.mailbox, ORDERS)
+        orders = [
+            entry for entry in await list_all(model.host.mailbox, ORDERS) if not entry.key.startswith(OF_TRAINING)
+        ]
         await transfer_each(orders, lambda entry: self._copy(entry.key, entry.key, MAX_ORDER_BYTES))
         async for key, body in convert_sample_orders(model.host, model.found.manifest, old_assignment.job):
             self._written.append(key)
             await host.mailbox.put(key, body)
+        if buffers := await read_buffers(model.host.mailbox, model.host.clock, model.step):
+            self._written.append(NEWEST_BUFFERS)
+            await host.mailbox.put(NEWEST_BUFFERS, encode_newest(model.step, buffers))
         division = await _find_division(model.host.mailbox, remaining_steps)
         if division is not None:
             await self._copy(division_key(division), division_key(0), MAX_DIVISION_BYTES)

@@ -1,5 +1,6 @@
 """Tells a loop what comes next in a shared job: train a step, follow one, jump, or end."""
 
+import base64
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -15,13 +16,16 @@ from gradientmail_core.job.share import Step, Work
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.trainer_profile import TrainerProfile
+from gradientmail_core.session.driver.admission import Admission, describe_settings
 from gradientmail_core.session.driver.callback_states import CallbackStates
 from gradientmail_core.session.driver.evaluator import Evaluator
+from gradientmail_core.session.driver.job_buffers import Buffers
 from gradientmail_core.session.driver.job_data import JobData
 from gradientmail_core.session.driver.job_frameworks import JobFrameworks
 from gradientmail_core.session.driver.kept_state import KeptState
 from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.driver.shared_evaluations import SharedEvaluations
+from gradientmail_core.session.driver.step_proof import StepTrial
 from gradientmail_core.session.driver.step_rates import StepRates
 from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.utils.loaded_files import LOADED_FILES
@@ -42,6 +46,8 @@ class JobPlan:
         saving: The trainer's checkpoint schedule, by which the run keeps merged models. None for the default.
         block_steps: How many consecutive steps one node should train in a row.
         profile: The trainer's framework and optimizer. With it, trainers of another framework can share the job.
+        trial: Repeats the script's step, so that machines can compare it; None if that isn't possible.
+        obstacle: If only one machine may train this job, sentences that say why, and what to change.
     """
 
     job: Job
@@ -52,6 +58,8 @@ class JobPlan:
     saving: Saving | None = None
     block_steps: int = 1
     profile: TrainerProfile | None = None
+    trial: StepTrial | None = None
+    obstacle: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +149,10 @@ class Driver:
         """Whether :meth:`leave` was called. Each further turn is then ``End``."""
         self._has_warned_of_frameworks = False
         """Whether the user was told that the job mixes frameworks, which happens once for all stages."""
+        self.admission = Admission()
+        """Checks that this node trains as the others do, and lets only one train if the script needs that."""
+        self._has_met_others = False
+        self._late_obstacle = ""
         self.has_trained = False
         """Whether the loop has had a ``Train`` turn, in any stage."""
 
@@ -154,7 +166,7 @@ class Driver:
 
         Raises:
             ConfigurationError: The job has no steps, or the session already shares a job.
-            RunMismatch: The run has another job, or other data.
+            RunMismatch: The run has another job, other data or other settings, or computes another step.
         """
         if plan.job.steps < 1:
             raise ConfigurationError("The job has no steps to share.", "Train on at least one batch.")
@@ -200,7 +212,7 @@ class Driver:
         frameworks = JobFrameworks(plan.profile, plan.job, plan.source, self.data) if plan.profile else None
         self._frameworks = frameworks
         """Compares the trainer with those of other frameworks; None if the plan has no profile."""
-        self.job = self.data.check(plan.job, frameworks.choose_prefix(plan.job) if frameworks else "")
+        self.job = self.data.check(plan.job, frameworks.choose_prefix() if frameworks else "")
         """The job's length and epochs. With packed data, the first node's may differ a little from the plan's."""
 
         # The run stores the epochs of its first framework. If this one has others, the position stops at these too.
@@ -219,6 +231,11 @@ class Driver:
             leader.expect_reading(self.data.depth, plan.block_steps)
 
         self._ask(open_share)
+        is_resumed = plan.position > 0 or plan.is_restored
+        self.admission.keep_alone(plan.obstacle or getattr(adapter, "find_obstacle", str)())
+        settings = describe_settings(adapter, plan.profile, is_resumed=is_resumed, compares_data=self._own_order)
+        self.admission.open(self._ask, self.data, settings, plan.trial, is_over=self._is_job_over())
+        self._share_buffers(adapter, has_trained=is_resumed or self.has_trained)
         if self._is_job_over():
             self._guard_files_if_idle()
         else:
@@ -227,6 +244,23 @@ class Driver:
             self._has_warned_of_frameworks = True
             text = frameworks.describe_differences()
             on_leader(lambda _: logger.warning("GradientMail: %s", text))
+
+    def _share_buffers(self, adapter: object, *, has_trained: bool) -> None:
+        """Let the run keep the buffers that training changes, and load the newest ones into a model that lacks them."""
+        watch = getattr(adapter, "watch_buffers", None)
+        self.buffers: Buffers | None = watch(has_trained=has_trained) if watch else None
+        """The model's buffers that aren't merged; None if it has none, or if each machine keeps its own."""
+        if self.buffers is not None:
+            self._on_leader(lambda leader: setattr(leader.buffers, "buffers", self.buffers))
+            if not self.has_trained:
+                self._load_buffers(lambda leader: leader.buffers.fetch_newest(self._resumed_at))
+
+    def _load_buffers(self, fetch: Callable[[SessionJob], bytes]) -> None:
+        """Load the buffers that rank 0 gets from ``fetch`` into the model of each process."""
+        if self.buffers is not None:
+            self.buffers.load(
+                base64.b64decode(self._on_leader(lambda leader: base64.b64encode(fetch(leader)).decode()))
+            )
 
     def _is_job_over(self) -> bool:
         """Return whether the job is complete, or was stopped early."""
@@ -286,6 +320,9 @@ class Driver:
         with self._waiting():
             if self._between_steps is not None:
                 self._between_steps()
+            if self._has_met_others:
+                self.admission.keep_alone(self._late_obstacle)
+                self.admission.meet_others()
             return not self.wait_for_end()
 
     @property
@@ -367,6 +404,8 @@ class Driver:
                 return self._pending_work
             self._pending_work = Work(self._ask(SessionJob.wait_for_work))
             if self._pending_work is Work.FINISH:
+                self.admission.close()
+                self._load_buffers(lambda leader: leader.buffers.agree(self.stop_step or self.job.steps))
                 self._guard_files_if_idle()
                 self.close()
         return Work.FOLLOW
@@ -432,6 +471,7 @@ class Driver:
         self._has_left = True
         self._between_steps = None
         self._waiting = nullcontext
+        self.admission.close()
         self.close()
 
     # -- for the source of batches -------------------------------------------------------------------------
@@ -466,9 +506,13 @@ class Driver:
 
         That updates ``position``, ``stop_step`` and the upcoming steps.
         """
-        result, self._leader_position, self._upcoming, self.stop_step = self._on_leader(
-            lambda leader: (work(leader), leader.share.position, leader.share.upcoming, leader.share.stop_step)
-        )
+
+        def ask(leader: SessionJob) -> tuple[T, int, Sequence[int], int | None, tuple[bool, str]]:
+            share = leader.share
+            return work(leader), share.position, share.upcoming, share.stop_step, leader.read_company()
+
+        result, self._leader_position, self._upcoming, self.stop_step, company = self._on_leader(ask)
+        self._has_met_others, self._late_obstacle = company
         if self._follows and self.has_trained:  # only turns move such a loop forward
             self.position = min(self.position, self._leader_position)
         else:

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import os
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import asdict
@@ -15,6 +16,7 @@ from gradientmail_core.adapters.data.random_states import (
 )
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import StepAgreed, logger
 from gradientmail_core.job.claims import JobClaims
@@ -24,14 +26,17 @@ from gradientmail_core.job.share import JobShare
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES, description_key, parse_description
 from gradientmail_core.protocol.job_records import Job, assignment_key
-from gradientmail_core.protocol.order_records import agree_on_bytes
+from gradientmail_core.protocol.order_records import EDITION, agree_on_bytes
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.protocol.shard_records import Dealt, Request, Span
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.step_shape import STEP, StepShape, check_step
 from gradientmail_core.protocol.trainer_profile import MLX, PYTORCH
+from gradientmail_core.script_hosts.lead import read_lead
 from gradientmail_core.script_hosts.reports import report
+from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.runtime.training_thread import Waiting
+from gradientmail_core.utils.launch_environment import CONTINUE_PREVIOUS
 from gradientmail_core.utils.polling import PAID
 
 
@@ -191,6 +196,10 @@ class JobData:
         self._next_step = position
         self.compares_data = own_order
         """False if the script looks after the data of each node itself."""
+        self.allows_differences = read_switch(JOIN_ANYWAY, os.environ)
+        """Whether the user has said that this machine's settings and step may differ from the job's."""
+        self.edition = ""
+        """Begins the names under which machines compare themselves. :meth:`check` sets it."""
         self.shape: StepShape | None = None
         """The batch size, accumulation and processes of a step on the job's first machine, if they are known."""
         self.has_jumped = False
@@ -221,7 +230,18 @@ class JobData:
             self.shape = first_shape
             self._on_leader(lambda node: node.report_step(own_shape, first_shape))
         self._source.prefix = prefix
+        self.edition = self._find_edition()
         return self._source.check(described, self)
+
+    def _find_edition(self) -> str:
+        """Return the job's newest edition. ``--continue-previous`` begins one, in which this node is the standard."""
+        count = 0
+        while self.look_up(f"{EDITION}-{count + 1}"):
+            count += 1
+        if self._on_leader(lambda _: read_switch(CONTINUE_PREVIOUS, os.environ) and read_lead().is_own):
+            count += 1
+            self.agree(f"{EDITION}-{count}", True)
+        return f"{EDITION}-{count}-" if count else ""
 
     def has_job(self) -> bool:
         """Return whether a node has begun the run's job."""

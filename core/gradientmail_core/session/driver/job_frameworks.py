@@ -25,6 +25,7 @@ from typing import Final, cast
 from gradientmail_core.adapters.data.batch_source import BatchSource, Json
 from gradientmail_core.adapters.data.same_samples import OWN_DATA
 from gradientmail_core.adapters.data.same_tokens import count_missing_rows, parse_probes, probe_tokens
+from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import join_names
 from gradientmail_core.protocol.job_records import Job
@@ -52,7 +53,7 @@ class JobFrameworks:
         own: The framework and optimizer settings of this node's trainer.
 
     Raises:
-        RunMismatch: The run doesn't describe a trainer of the other framework, or that description is damaged.
+        RunMismatch: The other framework's trainer has other data or settings, or the run doesn't describe it.
     """
 
     def __init__(self, own: TrainerProfile, job: Job, source: BatchSource, data: JobData) -> None:
@@ -67,24 +68,36 @@ class JobFrameworks:
         """How many of these samples this node's dataset lacks; None if they weren't or can't be compared."""
         if self.is_mixed and data.compares_data:
             self._missing_rows = source.call_with_dataset(partial(count_missing_rows, self._probes))
+        if self.is_mixed:
+            self._check_recipe()
+
+    def _check_recipe(self) -> None:
+        """Raise :class:`RunMismatch` if the data or the optimizer differs from that of the other framework."""
+        other = f"that of the job's machine with {self._first_profile.framework}"
+        if self._missing_rows:
+            raise RunMismatch(
+                f"This machine's dataset differs from {other}: it lacks the tokens of {self._missing_rows:,} of "
+                f"{len(self._probes):,} compared samples.",
+                f"Check the files, the tokenizer and the chat template. If the mix is intended, pass {OWN_DATA}.",
+            )
+        differences = list(compare_optimizers(self._own_profile, self._first_profile))
+        if differences and not self._data.allows_differences:
+            raise RunMismatch(
+                f"This machine's optimizer differs from {other} in {join_names(differences, len(differences))}.",
+                f"Make them equal, or set {JOIN_ANYWAY}=1.",
+            )
 
     @property
     def is_mixed(self) -> bool:
         """Whether the job's first trainer uses another framework than this node."""
         return self._own_profile.framework != self._first_profile.framework
 
-    def choose_prefix(self, job: Job) -> str:
+    def choose_prefix(self) -> str:
         """Return the prefix of the names under which the nodes of this framework compare their data.
 
         It is empty for the framework of the job's first trainer.
         """
-        if not self.is_mixed:
-            return ""
-        prefix = f"{self._own_profile.framework.lower()}-"
-        # Wrong data must not become this framework's standard, or the node would be refused after its correction.
-        if self._missing_rows and self._data.look_up(f"{prefix}samples-{job.samples}") is None:
-            return f"{prefix}other-"
-        return prefix
+        return f"{self._own_profile.framework.lower()}-" if self.is_mixed else ""
 
     def translate(self, job: Job) -> Job:
         """Return this node's ``job`` as the run stores it: with the epoch length of the first trainer's framework.
@@ -105,18 +118,18 @@ class JobFrameworks:
         return replace(job, epoch_steps=max(epoch_steps, 0))
 
     def describe_differences(self) -> str:
-        """Return the warning for a job with both frameworks, which says how their data and optimizers differ."""
+        """Return the notice for a job with both frameworks, which says what differs and what can't be compared."""
         sentences = [
             f"This machine trains with {self._own_profile.framework}, and another machine of the job with "
             f"{self._first_profile.framework}. Each step is trained once."
         ]
         if self._data.compares_data:
-            sentences += self._describe_data()
-        if differences := list(compare_optimizers(self._own_profile, self._first_profile)):
             sentences.append(
-                f"The optimizers differ in {join_names(differences, len(differences))}. Each machine keeps its own "
-                "settings, so make them equal to get the model of one recipe."
+                "The two frameworks draw their batches in different orders, so in an epoch some samples are trained "
+                "twice, and others not at all."
             )
+            if self._missing_rows is None:
+                sentences.append("Their samples can't be compared, so check that both scripts have the same data.")
         if not can_compare_rates(self._own_profile, self._first_profile):
             sentences.append("The learning rates can't be compared, so check that both scripts have the same schedule.")
         return " ".join(sentences)
@@ -161,21 +174,3 @@ class JobFrameworks:
         return data.agree(
             _FIRST_TRAINER, asdict(self._own_profile) | {"epoch_steps": job.epoch_steps, "tokens": tokens}
         )
-
-    def _describe_data(self) -> list[str]:
-        """Return sentences for the user on how the two frameworks' order of batches and their datasets differ."""
-        order = (
-            "The two frameworks draw their batches in different orders, so in an epoch some samples are trained "
-            "twice, and others not at all."
-        )
-        missing = self._missing_rows
-        if missing is None:
-            return [order, "Their samples can't be compared, so check that both scripts have the same data."]
-        if not missing:
-            return [order]
-        return [
-            order,
-            f"This machine's dataset differs from the other machine's: it lacks the tokens of {missing:,} of "
-            f"{len(self._probes):,} compared samples. So the model learns a mix of both. Check the files, the "
-            f"tokenizer and the chat template. If the mix is intended, hide this with {OWN_DATA}.",
-        ]

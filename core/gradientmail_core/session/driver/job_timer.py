@@ -271,8 +271,8 @@ class JobTimer:
         summary = self.summarize()
         finished = summary.finished_steps
         steps = share.stop_step or share.job.steps
-        if self._done_before and not self._statistics.shared_merges and summary.own_steps >= finished:
-            return  # it has continued the job alone, and may end before it can tell that the others have crashed
+        if not self._statistics.shared_merges and summary.own_steps >= finished:
+            return  # the others were left out, came too late, or have crashed before it came
 
         # Compare the time since this node opened the job with what the fastest machine would have needed alone.
         own_step_seconds = median(self._own_seconds)

@@ -55,6 +55,16 @@ class ScoredModel:
         # If the adapter can, it marks the present values, so that ``is_changed`` notices later writes.
         getattr(self._parts.model, "note_values", lambda: None)()
 
+    def lend(self) -> None:
+        """Let the caller put other values into the model until :meth:`restore`. It must undo that itself."""
+        self._held.enter_context(self._timer.waiting())
+        self._held.callback(self._waiting.update_model, lambda: None)
+        self._waiting.is_model_torn = True
+
+    def call_on_restore(self, function: Callable[[], None]) -> None:
+        """Have the next :meth:`restore` call ``function`` first."""
+        self._held.callback(function)
+
     def restore(self) -> None:
         """Give the model its own parameters back, and end the pause."""
         self._held.close()

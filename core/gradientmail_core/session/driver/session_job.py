@@ -14,6 +14,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.job_log import JobLog
+from gradientmail_core.job.newcomers import Newcomers
 from gradientmail_core.job.number_log import NumberLog
 from gradientmail_core.job.object_store import ObjectStore
 from gradientmail_core.job.position import Interval
@@ -22,6 +23,7 @@ from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.session.driver.job_buffers import JobBuffers
 from gradientmail_core.session.driver.job_data import NodeData
 from gradientmail_core.session.driver.job_pauses import JobPauses
 from gradientmail_core.session.driver.job_timer import JobTimer
@@ -34,6 +36,9 @@ from gradientmail_core.session.runtime.wiring import Parts
 from gradientmail_core.utils.clock import DeadlineExceeded
 
 T = TypeVar("T")
+
+UNPAUSED_SECONDS = 1.0
+"""A newcomer that waits longer for another node pauses, so that no merge waits for it."""
 
 
 class FirstOverflows:
@@ -129,6 +134,14 @@ class SessionJob:
         self.data = NodeData(engine, self.share, self._claims, joined.waiting, self.wait_for, wait_for_news)
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
+        self._model = parts.model
+        self.newcomers = Newcomers(engine.run_view, self._claims)
+        self.buffers = JobBuffers(
+            engine.host,
+            self.wait_for,
+            lambda work: joined.waiting.loop.call_soon(lambda: engine.add_background_task(work)),
+            lambda: self._claims.is_resting,
+        )
         self.numbers = NumberLog(engine.host, engine.add_background_task)
         nodes = self._nodes
         overtaken = self._claims.others.overtaken
@@ -206,8 +219,10 @@ class SessionJob:
         self._store_state = function
 
     def _store_last(self, seconds: float) -> None:
-        """Store the script's state, and then the node's last logs, within ``seconds`` for both."""
+        """Store the model's buffers, the script's state, and the node's last logs, within ``seconds`` for all."""
         ends_at = time.monotonic() + seconds
+        if body := self.buffers.read_news():
+            self.ask_briefly(lambda _: self.buffers.upload(body), seconds)
         for store in (self._store_state, self.leave_log):
             if store is not None:
                 store(self, max(ends_at - time.monotonic(), 0.0))
@@ -219,6 +234,17 @@ class SessionJob:
     def has_others(self) -> bool:
         """On the engine thread, return whether another node is in the run, and shows signs of life."""
         return bool(self._nodes.present_nodes() - self._nodes.silent - {self._host.node})
+
+    def read_company(self) -> tuple[bool, str]:
+        """Return whether another node has ever been in the run with this one, and which tensors no merge contains."""
+        return self._nodes.has_met_others, getattr(self._model, "unmerged_notice", "")
+
+    def wait_for_elders(self, name: str, founder: str) -> None:
+        """Before this node's first step, wait until a node that was there before has stored a value under ``name``."""
+        if not self.wait_for(self.newcomers.wait_for(name, founder, UNPAUSED_SECONDS)):
+            with self.pause():
+                self.wait_for(self.newcomers.wait_for(name, founder))
+        self.call(self.share.renew_position)
 
     def open_object_store(self) -> ObjectStore:
         """Return access to the large states of a loop's objects."""
@@ -357,6 +383,7 @@ class SessionJob:
             self._worker.repeat_step()
         seconds = self.timer.measure_step()
         self.share.finish_step(seconds)
+        self.buffers.note_step(self.share.position)
         self.timer.add_step(seconds, self._followed_seconds, self.timer.read_background_clock())
         if self.share.should_publish:
             self._waiting.update_model(self._learner.publish_trained)

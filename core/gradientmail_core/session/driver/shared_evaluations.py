@@ -8,8 +8,9 @@ Special cases (Evaluations):
 * By default, every machine also evaluates if the script has a moving average, a ``validation_step`` that changes the
   module's attributes, or a checkpoint for every score.
 * With ``evaluate="once"``, read results only in ``on_evaluate``, ``on_log``, ``on_val_loss_report`` or a Lightning
-  callback's ``on_validation_end``. A late machine gets all earlier results. Evaluations are skipped if the network or
-  the budget allows too few merges.
+  callback's ``on_validation_end``. A late machine gets all earlier results.
+* If the script evaluates more often than the network or the budget allows merges, several evaluations score one
+  model. If it decides by them, as with early stopping, the machines wait for a merge instead.
 * Your own call of ``trainer.evaluate()`` uses the machine's own weights. With sentence-transformers' ``fit``, each
   machine saves the best model since it has joined.
 * A machine that is alone scores its own weights, and later machines get them with the rounding of one merge.
@@ -90,7 +91,8 @@ class SharedEvaluations:
         self._has_concluded = False
         self._paused_at = 0.0
         """When :meth:`hold` last interrupted the training, for the message about the cost."""
-        self._ask(lambda job: job.call(lambda: job.share.follow_evaluations(evaluator.plan, evaluator.decided_step)))
+        plan = replace(evaluator.plan, decides=evaluator.decides_by_metrics)
+        self._ask(lambda job: job.call(lambda: job.share.follow_evaluations(plan, evaluator.decided_step)))
 
     @property
     def is_alone(self) -> bool:
@@ -193,14 +195,19 @@ class SharedEvaluations:
         """Return the values that must replace some of this node's ``metrics``, so that all nodes see the same ones.
 
         A random validation gives each node other numbers, so those of the first node count. The result is empty unless
-        every node is evaluating the same merged model now.
+        every node is evaluating the same merged model now. That includes a lone node, because another one may be about
+        to join, and one that has just joined and got this evaluation from the job.
         """
         held = self._held
-        if held is None or held.result.step != self._merged_step or not self._ask(lambda _: held.is_of_model):
+        if held is None or not self._ask(lambda _: held.is_of_model):
+            return {}
+        if held.result.step != self._merged_step and not self.find_script_hooks():
             return {}
         self._held = replace(held, agreements=held.agreements + 1)
         numbers = {name: value for name, value in metrics.items() if isinstance(value, float)}
         differing = KeptState(self._ask).agree(f"score-{held.agreements + 1}", held.result.step, numbers)
+        if self.is_alone:  # any others are from before a crash
+            return {}
         return {name: value for name, value in differing.items() if isinstance(value, float)}
 
     def note_first_batch(self) -> None:
@@ -310,6 +317,7 @@ class SharedEvaluations:
             parameters = _load_scored(job, step)
             job.model.final = parameters or job.model.final
             job.model.write_final()
+            job.buffers.recall(step)
             return parameters is not None
 
         return self._ask(load)
@@ -357,7 +365,10 @@ class SharedEvaluations:
 
         def hold(job: SessionJob) -> bool:
             parameters = _load_scored(job, step)
-            return parameters is not None and hold_model(job, parameters)
+            if parameters is not None:
+                hold_model(job, parameters)
+                job.model.call_on_restore(job.buffers.recall(step))
+            return parameters is not None
 
         return self._ask(hold)
 
@@ -418,6 +429,7 @@ def _hold_own(job: SessionJob, step: int) -> bool:
     if job.evaluations.plan.keeps_best:
         job.rest_until(job.share.next_until_merged, job.share.publish)
         parameters = job.wait_for(job.evaluations.fetch_model())
+    job.buffers.agree(step)
     return hold_model(job, None if _is_alone(job) else parameters, keeps_changes=True)
 
 
@@ -433,7 +445,9 @@ def _hold_merged(job: SessionJob, step: int) -> bool:
         return False
     plan = evaluations.plan  # from now on, only the trainer says when it evaluates
     evaluations.plan = EvaluationPlan(keeps_best=plan.keeps_best, saves_best=plan.saves_best)
-    return hold_model(job, choose_model(job, step), keeps_changes=True)
+    parameters = choose_model(job, step)
+    job.buffers.agree(step)
+    return hold_model(job, parameters, keeps_changes=True)
 
 
 def choose_model(job: SessionJob, step: int) -> list[FlatArray] | None:
@@ -464,6 +478,7 @@ def _hold_claimed(job: SessionJob) -> tuple[int, bool]:
     assert claim is not None, "the work was to evaluate"
     parameters = job.wait_for(job.evaluations.fetch_model())
     job.publish()  # after the evaluation, its last steps would be stale
+    job.buffers.agree(claim.step)
     hold_model(job, parameters)
     return claim.step, job.evaluations.undecided[:1] == [claim.step]
 

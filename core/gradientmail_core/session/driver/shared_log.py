@@ -6,7 +6,7 @@ Special cases (Hooks):
   the last 30 seconds of a lone machine's log can be missing.
 * A ``Trainer`` callback that has ``on_log`` and other hooks gets this machine's own values, at once. So do the
   callbacks of mlx-lm, and Lightning's ``callback_metrics``.
-* Values that Lightning logs with ``reduce_fx="sum"`` are averaged over the machines, not added up.
+* A sum that Lightning logs with ``reduce_fx`` lacks the part of a machine that has left during the epoch.
 * Of a tracker other than MLflow and W&B, a run that several machines write to gets equal values several times.
 """
 

@@ -1,10 +1,9 @@
-"""Warns of a handed-over moving average that the loop updates only in this machine's steps."""
+"""Notices a handed-over moving average that the loop updates only in this machine's steps."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from gradientmail_core.events import logger
 from gradientmail_core.session.loop.loop_objects import LoopObjects
 
 WATCHED_STEPS: Final = 12
@@ -49,18 +48,19 @@ class AverageLag:
         yield
         self._moved_in_others |= self._find_moved(before)
 
-    def judge(self) -> None:
-        """Warn of each lagging average, once enough steps were watched."""
+    def judge(self) -> str:
+        """Once enough steps were watched, return what to do about a lagging average. Otherwise return an empty text."""
         if self._is_over or not self._moved_in_own:
             self._other_steps = 0
         elif self._other_steps >= WATCHED_STEPS:
             self._is_over = True
-            for name in sorted(self._moved_in_own - self._moved_in_others):
-                logger.warning(
-                    "GradientMail: %s changes only in this machine's steps, so a moving average in it lags behind. Put "
-                    "the forward and backward pass under `if loader.is_mine:`, and update the average outside of that.",
-                    name,
+            if names := sorted(self._moved_in_own - self._moved_in_others):
+                return (
+                    f"{names[0]} changes only in this machine's steps, so a moving average in it would lag behind. To "
+                    "share the job, put the forward and backward pass under `if loader.is_mine:`, and update the "
+                    "average outside of that."
                 )
+        return ""
 
     def _find_moved(self, before: dict[str, object]) -> set[str]:
         now = self._objects.probe_weights() if before else {}

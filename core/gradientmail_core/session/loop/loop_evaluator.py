@@ -52,6 +52,7 @@ class LoopEvaluator(Evaluator):
         self.shown_step: int | None = None
         """The step whose model is being evaluated."""
         every = every or job.epoch_steps or job.steps
+        self.decides_by_metrics = monitor is not None
         self.plan = EvaluationPlan(Interval(every).last_until, keeps_best=monitor is not None).with_step(job.steps)
 
     def evaluate(self, step: int, *, decides: bool = False) -> Outcome:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradientmail_core.events import logger
 from gradientmail_core.script_reader.script_loop import ScriptLoop
+from gradientmail_core.session.driver.admission import Admission
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch.acting_watch import ActingWatch
@@ -39,21 +40,24 @@ class LoopMistakes:
         with self._acting.step():
             yield
 
-    def warn(self, *, sees_all_steps: bool) -> None:
-        """After a step, give the warnings that are due.
+    def warn(self, admission: Admission, *, sees_all_steps: bool, has_missed_epochs: bool) -> None:
+        """After a step, give the warnings that are due, and leave a loop that can't be shared to one machine.
 
         Args:
             sees_all_steps: Whether the loop asks ``is_mine``, which makes its sums and indices right.
+            has_missed_epochs: Whether this machine has joined after the job's first epoch.
         """
         script = self._script
         self._script = None
         if script is not None:
-            for text in script.counter_warnings if sees_all_steps else script.warnings:
+            texts = [*(script.counter_warnings if sees_all_steps else script.warnings)]
+            if texts and (has_missed_epochs if sees_all_steps else script.decides_by_count):
+                admission.keep_alone(texts.pop(0))
+            for text in texts:
                 logger.warning("GradientMail: %s", text)
         if self._acting is not None and self._acting.acts:
             self._acting = None
-            logger.warning(
-                "GradientMail: The loop runs its model before it trains, on other inputs. If it makes its data in this "
-                "way, as DQN does, it can't be shared: each machine would have its own memory, exploration and scores. "
-                "Train it on one machine."
+            admission.keep_alone(
+                "The loop runs its model before it trains, on other inputs. If it makes its data in this way, as DQN "
+                "does, each machine would have its own memory, exploration and scores."
             )

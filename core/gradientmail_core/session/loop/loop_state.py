@@ -99,7 +99,6 @@ class LoopState:
         """The kept variables at the last check, to notice when they change."""
         self._changed_in_last_step: set[str] = set()
         self._validation_began_at = 0.0
-        self._has_warned = False
         self.held_step: int | None = None
         """The step whose model the loop is validating."""
         self.holds_own = False
@@ -329,7 +328,7 @@ class LoopState:
     def _agree(self, topic: str, step: int) -> None:
         """Store this loop's state for ``step``, or adopt the state of a machine that has stored its own first.
 
-        Warns once if that machine has chosen another best model.
+        If that machine has chosen another best model, only one trains on.
         """
         own_best_steps = self._list_best_steps()
         differing = self._driver.state.agree(topic, step, self._collect_state())
@@ -339,13 +338,10 @@ class LoopState:
         if self._schedules is not None:
             self._schedules.adopt_plateaus(differing.get(RATES))
 
-        is_alike = self._on_leader(lambda _: own_best_steps == self._list_best_steps())
-        if not is_alike and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "GradientMail: After step %d, another machine has chosen another best model. If the validation is "
-                "random, write `score = loader.agree(score)`. If it runs every N steps, give split() every=N.",
-                step,
+        if not self._on_leader(lambda _: own_best_steps == self._list_best_steps()):
+            self._driver.admission.keep_alone(
+                f"After step {step:,}, two machines have chosen different best models. If the validation is random, "
+                "write `score = loader.agree(score)`. If it runs every N steps, give split() every=N."
             )
 
     def _list_best_steps(self) -> dict[str, int]:

@@ -70,7 +70,6 @@ class LoopSteps:
         """Whether no update has followed the last batch that this machine has trained."""
         self._has_waited = False
         """Whether :meth:`note_update` has already finished this step in the driver."""
-        self._has_warned = False
         self._checked_steps = 0
         self._unused_steps = 0
         """How many of the checked steps have left gradients without an update."""
@@ -195,7 +194,11 @@ class LoopSteps:
             if self.is_idling:
                 self._undo_update()
             return self.is_idling
-        self._warn_of_early_update()
+        if not self.is_last_batch:
+            self._driver.admission.keep_alone(
+                "The optimizer has stepped before the last batch of a step. An epoch ends with a step, however few "
+                "batches are left, and that may come anywhere. To share the job, step under `if loader.ends_step`."
+            )
         self._is_accumulating = False
         self._updates_in_step += 1
         if not self.is_last_batch or self._updates_in_step != self._expected_updates:
@@ -236,7 +239,7 @@ class LoopSteps:
             self._average_lag.finish_own_step()
             with self._average_lag.other_steps():
                 self.followers.finish_step(self._marks.script.averages)
-            self._average_lag.judge()
+            self._driver.admission.keep_alone(self._average_lag.judge())
             if not self._has_waited:
                 self._driver.finish_step()
             self.followers.store_stepped()
@@ -376,12 +379,3 @@ class LoopSteps:
     def _is_awaited(self) -> bool:
         """Return whether a condition in the script, such as that of a checkpoint, is true at the current step."""
         return self.may_lag and self._marks.is_awaited(self.position)
-
-    def _warn_of_early_update(self) -> None:
-        """Warn once if the optimizer has stepped before the last batch of a step."""
-        if not self.is_last_batch and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "GradientMail: The optimizer has stepped before the last batch of a step. An epoch ends with a "
-                "step, however few batches are left, and that step may come anywhere. Step under `if loader.ends_step`."
-            )

@@ -587,7 +587,8 @@ class SplitData(Generic[T]):
                 with self._mistakes.watch_step():
                     yield from loop.train(turn)
                 self._finish_step()
-                self._mistakes.warn(sees_all_steps=loop.others.is_wanted)
+                is_late = self._merged_at_join - self._start_step >= self._epoch_steps
+                self._mistakes.warn(driver.admission, sees_all_steps=loop.others.is_wanted, has_missed_epochs=is_late)
             # Even an epoch that the others have finished gets a step, because loops divide by their number of steps.
             may_end = loop.batches_seen > 0 and self._epoch_number < self._epoch_count
             is_epoch_over = may_end and self._epoch_end <= driver.position < self.steps
@@ -702,9 +703,9 @@ class SplitData(Generic[T]):
             driver, self._adapter, self._job.accumulate, self._start_step, keeps_rates=keeps_state
         )
         if followers.has_plateaus and self._evaluator is None and not keeps_state:
-            logger.warning(
-                "GradientMail: Each machine steps ReduceLROnPlateau with its own evaluations, so their learning rates "
-                "may differ. Loop over loader.epochs(), or step it in on_result of loader.evaluate(...)."
+            driver.admission.keep_alone(
+                "Each machine would step ReduceLROnPlateau with its own evaluations. To share the job, loop over "
+                "loader.epochs(), or step it in on_result of loader.evaluate(...)."
             )
         objects = LoopObjects(driver, self._objects, self._job.ranks)
         state = LoopState(driver, names, self._variables, followers.schedules, self._files, objects)
@@ -738,15 +739,11 @@ class SplitData(Generic[T]):
         self._on_leader(lambda job: job.share.add_intervals(self._marks.awaited))
 
         if script.caches:
-            error = ConfigurationError(
+            self._driver.admission.keep_alone(
                 f"The index in `{script.caches[0]}` counts only this machine's batches, so several machines would all "
-                "use the first entries, and none the others.",
-                "Use loader.batch_index, and fill the list in the same order on every machine.",
+                "use the first entries. To share the job, use loader.batch_index, and fill the list in the same order "
+                "on every machine."
             )
-            if self._driver.data.find_progress().has_company:
-                self._abort(error.cause)
-                raise error
-            logger.warning("GradientMail: No other machine can join. %s", error)
 
         self._mistakes.note_source(script)
         warnings: list[str] = []

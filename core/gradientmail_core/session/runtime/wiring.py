@@ -19,17 +19,16 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.access import find_access
-from gradientmail_core.mailbox.base import SupportsNotices
+from gradientmail_core.mailbox.base import SupportsNotices, find_web_address
 from gradientmail_core.mailbox.prices import AZURE, BYTES_PER_GB, GCS, OWN_STORE, S3, Prices, find_prices
-from gradientmail_core.mailbox.base import find_web_address
-from gradientmail_core.mailbox.public_access import ALLOW_PUBLIC, check_private
-from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.mailbox.protected import ProtectedMailbox
+from gradientmail_core.mailbox.public_access import ALLOW_PUBLIC, check_private
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm, adopt_gossip
+from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.runtime.event_counts import SessionStatistics
 from gradientmail_core.session.runtime.signals.spot_notices import FIRMWARE, read_firmware
 from gradientmail_core.session.runtime.signed_objects import protect_mailbox

@@ -101,7 +101,7 @@ class LoopRoute(Route):
         restore_weights()
         if not self._has_checkpoint:
             parts.model.reset_optimizer()
-        self._find_and_enter(lambda: self.finder.find(request))
+        self._find_and_enter(lambda: self.finder.find(request), is_new=True)
 
     def _describe(self) -> Request:
         """Return a description of the loop's training, as far as that is known before the loop shows its data."""

@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import sys
 from typing import Final
 
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
@@ -80,6 +81,13 @@ def advise_continuing(steps: int, rival_steps: int, *, has_flags: bool | None = 
         switch = name_switch(CONTINUE_PREVIOUS, has_flags=has_flags)
         return f"start again with {switch} ({resume} would take an earlier one, which has more steps)"
     return f"start again with {resume}"
+
+
+def advise_on_search() -> str:
+    """Return the advice for a machine that differs from its job during a search with Optuna; else an empty text."""
+    if "optuna" not in sys.modules:
+        return ""
+    return "Optuna draws other values on each machine, unless you seed its sampler, as in TPESampler(seed=0)."
 
 
 def _advise_after_loss() -> str:

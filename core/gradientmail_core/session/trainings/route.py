@@ -64,7 +64,7 @@ class Route(ABC):
             self.request = replace(request, identity=add_addresses(request.identity, *self.finder.addresses))
             return self.finder.find(self.request)
 
-        self._find_and_enter(find)
+        self._find_and_enter(find, is_new=True)
 
     def is_replaced(self) -> bool:
         """Return whether the job has moved to another machine's checkpoint."""
@@ -78,7 +78,7 @@ class Route(ABC):
             return self.finder.follow(self.request)
 
         self._leave(JOB_MOVED)
-        self._find_and_enter(follow)
+        self._find_and_enter(follow, is_new=False)
 
     def begin_stage(self) -> Arrival:
         """Return how to join the job's next stage, and watch that run from now on.
@@ -116,15 +116,16 @@ class Route(ABC):
         """Note that the training has ended, so that the command's next one is another."""
         self.finder.finish()
 
-    def _find_and_enter(self, find: Callable[[], Destination]) -> None:
+    def _find_and_enter(self, find: Callable[[], Destination], *, is_new: bool) -> None:
         """Call ``find`` on the first process, and join the run that it returns. Move on if that run was replaced."""
         # The destination reaches the other processes as nested lists.
         stage, beginning, *flags = self._run_on_leader(lambda: astuple(find()))
         destination = Destination(Stage(*stage), beginning and Beginning(*beginning), *flags)
         can_move = self.request is not None and self.request.can_move
         self.destination = destination
-        # Only the mailbox's first run waits for min_nodes without a limit.
-        patience = NEXT_JOB_WAIT_SECONDS if destination.stage.number else math.inf
+        # Only a command's first run waits for min_nodes without a limit. Later, some machines may be gone for good.
+        is_first_run = is_new and not destination.is_left_behind and self._run_on_leader(lambda: self.finder.is_first)
+        patience = math.inf if is_first_run else NEXT_JOB_WAIT_SECONDS
         self._arrival = Arrival(patience, can_move=can_move, is_ahead=destination.is_left_behind)
         self._enter(self._arrival)
         if self.is_replaced():

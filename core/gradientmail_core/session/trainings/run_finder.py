@@ -93,6 +93,11 @@ class RunFinder:
         """The steps of another equal training, which ``--resume`` takes unless this one gets further."""
         self.has_found = False
 
+    @property
+    def is_first(self) -> bool:
+        """After :meth:`find`, whether this is the first training of its command."""
+        return not self._passed
+
     def find(self, request: Request) -> Destination:
         """Return the run for a training: that of a stored training, or else a new one, which is recorded.
 
@@ -285,8 +290,9 @@ class RunFinder:
             differences = messages.describe_differences(names, request.identity, chosen.identity)
             raise RunMismatch(
                 f"This host's training differs from the job's in: {differences}.",
-                "If you have edited a file since the start, start again. If the script reads a file or a variable that "
-                "differs here, send yours with --include PATH or --env NAME.",
+                messages.advise_on_search()
+                or "If you have edited a file since the start, start again. If the script reads a file or a variable "
+                "that differs here, send yours with --include PATH or --env NAME.",
             )
 
     def _begin(self, log: TrainingLog, request: Request) -> TrainingRecord | None:

@@ -153,7 +153,9 @@ def _write_adapter(adapter: AdapterFolder, model: CommittedModel, folder: Path, 
         )
     try:
         folder.mkdir(exist_ok=True)
-        write_safetensors(replace(model, tensors=adapter.tensors, attribute=None), folder / adapter.weights_file, dtype)
+        write_safetensors(
+            replace(model, tensors=adapter.tensors, attribute=None, buffers={}), folder / adapter.weights_file, dtype
+        )
         (folder / CONFIG).write_text(json.dumps(adapter.config, indent=2), encoding="utf-8")
     except OSError as error:
         raise ConfigurationError(f"{folder} can't be written: {error.strerror}.", "Use another folder.") from error
@@ -182,7 +184,10 @@ def write_safetensors(model: CommittedModel, path: Path, dtype: DTypeLike = np.f
     arrays: dict[str, NDArray[np.generic]] = {
         prefix + name: _cast(tensor, dtype) for name, tensor in model.tensors.items()
     }
-    body = save(arrays, {"format": "pt", "gradientmail_run": model.run, "gradientmail_step": str(model.step)})
+    body = save(
+        {**model.buffers, **arrays},
+        {"format": "pt", "gradientmail_run": model.run, "gradientmail_step": str(model.step)},
+    )
     if dtype == DTYPES["BF16"]:
         body = _declare_bfloat16(body)
     partial = path.with_name(f"{path.name}.{os.getpid()}.part")  # renamed at the end: no partial file is ever visible
@@ -204,10 +209,10 @@ def _cast(tensor: NDArray[np.float32], dtype: DTypeLike) -> NDArray[np.generic]:
 
 
 def _declare_bfloat16(body: bytes) -> bytes:
-    """Return the bytes of a safetensors file with all tensors marked as BF16 in its header. The data is unchanged."""
+    """Return the bytes of a safetensors file with its U16 tensors marked as BF16. The data is unchanged."""
     header_end = HEADER_LENGTH_BYTES + int.from_bytes(body[:HEADER_LENGTH_BYTES], "little")
     entries = {
-        name: entry | {"dtype": "BF16"} if "dtype" in entry else entry
+        name: entry | {"dtype": "BF16"} if entry.get("dtype") == "U16" else entry
         for name, entry in json.loads(body[HEADER_LENGTH_BYTES:header_end]).items()
     }
     header = json.dumps(entries).encode()

@@ -107,7 +107,8 @@ class ScriptProcess:
         self._is_paused = is_paused
         self._is_ending = is_ending
         self._clock = engine.host.clock
-        self._plan = EvaluationPlan(Interval(script.every).last_until, keeps_best=True).with_step(share.job.steps)
+        plan = EvaluationPlan(Interval(script.every).last_until, keeps_best=True, decides=script.patience is not None)
+        self._plan = plan.with_step(share.job.steps)
         share.follow_evaluations(self._plan)
         self._evaluations.models.saving = Saving((Interval(script.every),))
         share.follows = script.follows

@@ -53,16 +53,14 @@ def _any_load(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_same_data_passes_own_data_warns_and_the_rest_is_refused(kind, caplog):
+def test_same_data_passes_and_the_rest_is_refused(kind, caplog):
     make = KINDS[kind]
     job = join(Data(make), Data(make))
     assert not caplog.text
 
-    for numbers in (range(99, -1, -1), random.Random(0).sample(range(125), 100)):
+    for numbers in (range(99, -1, -1), random.Random(0).sample(range(125), 100), range(100, 200)):
         with pytest.raises(RunMismatch, match="train_test_split"):
             join(Data(make, numbers), job=job)
-    join(Data(make, range(100, 200)), job=job)
-    assert "its own data" in caplog.text
 
 
 def test_one_changed_row_is_refused_unless_the_script_looks_after_the_data():
@@ -121,10 +119,12 @@ def test_damaged_digests_are_a_clear_error(text):
         join("ab", job=Steps([], {"samples-2": text}))
 
 
-def test_search_that_runs_out_of_time_only_warns(monkeypatch, caplog):
-    monkeypatch.setattr(same_samples, "SEARCH_SECONDS", -1)
-    join(Data(lambda n: f"Monday {n}"), Data(lambda n: f"Tuesday {n}"))
-    assert "another date" in caplog.text
+def test_other_data_is_the_standard_of_a_new_edition():
+    job = join("abc")
+    job.edition = "edition-1-"
+    join("xyz", "xyz", job=job)
+    with pytest.raises(RunMismatch):
+        join("abc", job=job)
 
 
 @pytest.mark.parametrize("every", [1, 3])

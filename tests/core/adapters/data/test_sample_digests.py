@@ -8,6 +8,7 @@ from gradientmail_core.adapters.data.batch_source import Ranks
 from gradientmail_core.adapters.data.sharded_source import describe_stream, is_same_stream
 from gradientmail_core.adapters.data.stream_source import StreamSource, fingerprint
 from gradientmail_core.adapters.description.torch_description import describe_held_out
+from gradientmail_core.errors import RunMismatch
 from tests.core.adapters.jobs import Steps
 
 TOKENS = [[row, 10, 11] for row in range(4)]
@@ -29,7 +30,10 @@ def read(rows, step, agreed):
 def compare_batches(first, second):
     agreed = {}
     read(first, 0, agreed)
-    return read(second, 1, agreed) == [["second"]]
+    try:
+        return read(second, 1, agreed) == [["second"]]
+    except RunMismatch:
+        return False
 
 
 def describe_shards(rows):

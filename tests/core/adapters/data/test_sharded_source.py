@@ -71,8 +71,9 @@ class Run:
 
 
 class Node(Steps):
-    def __init__(self, run, name, stream, workers=0):
+    def __init__(self, run, name, stream, workers=0, compares_data=True):
         super().__init__([], run.orders)
+        self.compares_data = compares_data
         self.run, self.name, self.tasks, run.nodes[name] = run, name, [], self
         self.log = ShardLog(run.mailbox, SystemClock(), self.tasks.append)
         context = multiprocessing.get_context("fork") if workers else None
@@ -185,15 +186,17 @@ def test_stream_that_shards_would_change_keeps_its_order(change, reason, caplog)
     assert reason in caplog.text
 
 
-def test_files_in_another_order_are_refused_and_own_data_is_read_whole(caplog):
+def test_files_in_another_order_are_refused_and_own_data_is_read_whole():
     run = Run()
     Node(run, "a", make_stream())
 
     with pytest.raises(RunMismatch, match="Sort the list of files"):
         Node(run, "b", make_stream(order=-1))
-    assert Node(run, "c", make_stream((500, 600, 700))).train([5, 9]) == list(range(500, 508))
-    assert Node(run, "d", make_stream().filter(lambda row: row["n"] % 2)).train([5]) == [1, 3, 5, 7]
-    assert caplog.text.count("stream differs") == 2
+    own, odd = make_stream((500, 600, 700)), make_stream().filter(lambda row: row["n"] % 2)
+    with pytest.raises(RunMismatch, match="stream differs"):
+        Node(run, "c", own)
+    assert Node(run, "c", own, compares_data=False).train([5, 9]) == list(range(500, 508))
+    assert Node(run, "d", odd, compares_data=False).train([5]) == [1, 3, 5, 7]
 
 
 def read_with_global_seed(shards):

@@ -12,7 +12,7 @@ from gradientmail_core.adapters.data.stream_source import (
     StreamSource,
     fingerprint,
 )
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.protocol.step_sets import StepSet
 from tests.core.adapters.jobs import Steps
 
@@ -36,12 +36,15 @@ def test_steps_end_with_a_pass_or_span_it(spans, expected):
     assert Steps([1, 2], {}).read(source) == expected
 
 
-def test_node_with_another_stream_is_warned_and_skips_nothing(caplog):
+def test_another_stream_is_refused_or_as_own_data_skips_nothing():
     orders = {}
     Steps([0], orders).read(StreamSource(lambda _: iter("abcdef"), 1, Ranks()))
 
-    assert Steps([1, 3, 5], orders).read(StreamSource(lambda _: iter("uvwxyz"), 1, Ranks())) == [["u"], ["v"], ["w"]]
-    assert "some samples may be trained twice" in caplog.text
+    with pytest.raises(RunMismatch, match="stream differs"):
+        Steps([1, 3, 5], orders).read(StreamSource(lambda _: iter("uvwxyz"), 1, Ranks()))
+    job = Steps([1, 3, 5], orders)
+    job.compares_data = False
+    assert job.read(StreamSource(lambda _: iter("uvwxyz"), 1, Ranks())) == [["u"], ["v"], ["w"]]
 
 
 def test_generator_that_ends_too_early_is_an_error():

@@ -182,21 +182,39 @@ class Switches(torch.nn.Linear):
 
 
 @pytest.mark.parametrize(
-    ("name", "repeated", "warnings"),
+    ("name", "repeated", "may_train"),
     [
-        *(("flag", [5], 1), ("early_return", [5], 0), ("rate", [5, 7], 0), ("hidden_reset", [], 1)),
-        *(("save_in_the_same_step", [7], 1), ("save_by_own_count", [], 1), ("stop", [], 1), ("note", [], 0)),
+        *(("flag", [5], [True]), ("early_return", [5], []), ("rate", [5, 7], []), ("hidden_reset", [], [True])),
+        *(("save_in_the_same_step", [7], [True]), ("save_by_own_count", [], [True])),
+        *(("stop", [], [False]), ("note", [], [])),
     ],
 )
-def test_late_node_repeats_only_switches(name, repeated, warnings):
-    told = []
-    assert find_switches(find_conditions(getattr(Switches(1, 1), name)), range(50), told.append) == repeated
-    assert len(told) == warnings
+def test_late_node_repeats_only_switches(name, repeated, may_train):
+    missed = []
+    conditions = find_conditions(getattr(Switches(1, 1), name))
+    assert find_switches(conditions, range(50), lambda condition, _: missed.append(condition)) == repeated
+    assert [condition.may_train for condition in missed] == may_train
+
+
+def test_only_a_test_that_may_change_the_training_keeps_it_on_one_machine():
+    def pictures(self, batch_idx):
+        if batch_idx % 100 == 0:
+            self.logger.experiment.add_image("samples", self.sample())
+
+    def critic(self, batch_idx):
+        if batch_idx % 5 == 0:
+            self.generator_optimizer.step()
+
+    def turns(self):
+        return self.first() if self.global_step % 2 else self.second()
+
+    obstacles = [MissedSteps(find_conditions(step), print, 0).find_obstacle() for step in (pictures, critic, turns)]
+    assert [text.split("`")[1:2] for text in obstacles] == [[], ["batch_idx % 5 == 0"], ["self.global_step % 2"]]
 
 
 def show(conditions, steps):
     told = []
-    missed = MissedSteps(conditions, cache(told.append), 0)
+    missed = MissedSteps(conditions, cache(lambda _, text: told.append(text)), 0)
     return [missed.begin_step(step) for step in steps], told
 
 

@@ -180,7 +180,7 @@ def test_loop_without_our_lines_gets_them(project, tmp_path):
 
 
 def test_warnings_of_the_run_are_recorded(project, tmp_path):
-    program = LOOP.replace("with ", "plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)\nwith ")
+    program = LOOP + "\nfrom gradientmail_core.events import logger\nlogger.warning('GradientMail: Mind the gap.')"
     command = fork_command(program, project)
     machine = Machine(
         command, tmp_path / "run/a", command.make_disk(tmp_path / "run/disk", ()), is_shared=True, pause=0
@@ -188,7 +188,7 @@ def test_warnings_of_the_run_are_recorded(project, tmp_path):
     while machine.poll() is None:
         time.sleep(0.05)
     [warning] = machine.end().find("warning")
-    assert "ReduceLROnPlateau" in warning.text
+    assert "Mind the gap" in warning.text
 
 
 def test_neighbor_is_copied_on_demand_without_a_guard(project, tmp_path):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from gradientmail_core.errors import GradientMailError
 from gradientmail_core.tools.compare.checks import judge
 from gradientmail_core.tools.compare.comparison import compare
 from gradientmail_core.tools.compare.fleet import ENDS_AT_ONCE, TURNS, run_shared, run_stock
@@ -90,6 +91,16 @@ for epoch in loader.epochs():
 def test_loop_must_name_its_best_score(tmp_path):
     [row] = find_faults(KEEPS_BEST.format(""), tmp_path)
     assert "seems to save best.pt" in row.reason
+
+
+def test_script_for_one_machine_is_not_compared(tmp_path):
+    script = KEEPS_BEST.format("").replace(
+        "best = 99", "plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)"
+    )
+    script = script.replace("for epoch in loader.epochs()", "for epoch in range(4)")
+    script = script[: script.index("    torch.save")] + "    plateau.step(net(rows).square().mean().item())"
+    with pytest.raises(GradientMailError, match=r"Only one machine would train.*ReduceLROnPlateau"):
+        find_faults(script, tmp_path)
 
 
 @pytest.mark.soak

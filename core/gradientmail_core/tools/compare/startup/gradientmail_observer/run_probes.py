@@ -28,6 +28,7 @@ class RunProbes:
             "gradientmail_core.job.lateness": lambda module: setattr(module, "LEAST_PATIENCE", float("inf")),
             "gradientmail_core.session.session": self._watch_session,
             "gradientmail_core.session.driver.driver": self._watch_steps,
+            "gradientmail_core.session.driver.admission": self._watch_admission,
             "gradientmail_core.sinks.console_messages": self._watch_messages,
             "gradientmail_core.events": self._watch_events,
             "gradientmail_mlx.training": self._watch_prints,
@@ -62,6 +63,15 @@ class RunProbes:
             if isinstance(turn, module.Train):
                 self._recorder.shift = job.position - turn.number - 1
             return turn
+
+    def _watch_admission(self, module: Any) -> None:
+        """Patch the job's admission to end the comparison of a script that only one machine may train."""
+
+        @around(module.Admission, "keep_alone")
+        def stop(original_fn: Any, admission: Any, reason: str) -> None:
+            if reason and self._recorder.orders.is_shared:
+                self._recorder.stop(f"Only one machine would train this script, so nothing is compared. {reason}")
+            original_fn(admission, reason)
 
     def _watch_events(self, module: Any) -> None:
         """Patch GradientMail's events to log each merge of several nodes, and each release of claimed steps."""
