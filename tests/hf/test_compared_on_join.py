@@ -63,7 +63,7 @@ def test_new_model_continues_the_run_only_if_nothing_but_max_steps_differs(tmp_p
 
 @pytest.mark.parametrize("config", [AdaLoraConfig(total_step=10), LoraConfig()])
 def test_adalora_keeps_a_job_on_one_machine(tmp_path, caplog, config):
-    with Session(get_peft_model(llama(), config), mailbox=tmp_path, callbacks=[]) as session:
+    with Session(get_peft_model(llama(), config), mailbox=tmp_path, split_work=True, callbacks=[]) as session:
         for _ in session.split(range(1)):
             session.step()
     assert ("One machine trains this job. AdaLoRA" in caplog.text) == isinstance(config, AdaLoraConfig)

@@ -32,9 +32,10 @@ def bucket(monkeypatch, request):
 def train(url, **options):
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    for _ in Session(model, mailbox=url, split_work=True, **options).attach(optimizer).split(range(2)):
-        model(torch.ones(2)).sum().backward()
-        optimizer.step()
+    with Session(model, mailbox=url, split_work=True, **options).attach(optimizer) as session:
+        for _ in session.split(range(2)):
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
 
 
 def count_objects(bucket):
