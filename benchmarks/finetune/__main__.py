@@ -23,10 +23,12 @@ from benchmarks.finetune.grid import (
     Series,
     estimate_cpu_seconds,
     list_fours,
+    list_offers,
     list_pairs,
     list_trials,
 )
-from benchmarks.finetune.halves import HALVES, Half
+from benchmarks.finetune.halves import HALVES
+from benchmarks.finetune.offers import format_offers
 from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, Method, Rows, Timing, Trial, append_row, read_rows
 from benchmarks.finetune.tables import (
     format_ablation,
@@ -36,7 +38,7 @@ from benchmarks.finetune.tables import (
     format_targets,
     format_whole,
 )
-from benchmarks.finetune.tasks import TASKS
+from benchmarks.finetune.tasks import TASKS, Half
 from gradientmail_core.algorithms.job_rules import WITHOUT
 
 FILTERS = {"task": tuple(TASKS), "method": get_args(Method), "timing": get_args(Timing), "nodes": (1, *FLEETS, 16, 32)}
@@ -50,12 +52,13 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--whole", action="store_true", help="run the whole models, and not the cut ones")
     parser.add_argument("--pairs", action="store_true", help="run each job of the whole models on two machines")
     parser.add_argument("--fours", action="store_true", help="run the whole fine-tunes of 600 steps on four machines")
-    parser.add_argument("--half", choices=get_args(Half), help="run and show only the tasks of this half")
+    parser.add_argument("--offers", action="store_true", help="offer each job of the whole models 2, 4 and 8 machines")
+    parser.add_argument("--half", nargs="+", choices=get_args(Half), help="run and show only the tasks of these halves")
     parser.add_argument(
         "--ablate", nargs="*", choices=WITHOUT, metavar="RULE", help="switch these rules off in turn (default: all)"
     )
     parser.add_argument("--seed", type=int, nargs="+", help="of new weights and data order (default: 0; whole: all)")
-    lengths = sorted({series.steps for series in (*GRID, *WHOLE_GRID)})
+    lengths = sorted({series.steps for series in (*GRID, *list_offers())})
     parser.add_argument("--steps", type=int, choices=lengths, help="run only the jobs of this length")
     parser.add_argument("--rows", type=Path, help="file of finished trials; name a new one to start over")
     parser.add_argument("--alone", type=Path, help="file for one machine's rows (default: --rows)")
@@ -86,6 +89,7 @@ def list_missing(options: argparse.Namespace, rows: Rows) -> list[Trial]:
     Trials at the best learning rate appear only after trials on one machine have found that rate.
     """
     grid = [*(WHOLE_GRID if options.whole else ()), *list_targets(options), *(GRID if _is_cut(options) else ())]
+    grid += list_offers() if options.offers else ()
     trials: list[Trial] = []
     for series in (candidate for candidate in grid if options.steps in (None, candidate.steps)):
         trials += (trial for seed in options.seed or range(series.seeds) for trial in list_trials(series, rows, seed))
@@ -163,15 +167,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(format_ablation(rows))
     if targets := list_targets(options):
         print(format_targets(targets, rows))
+    if options.offers:
+        print(format_offers([series for series in list_offers() if _is_in_half(series.task, options)], rows))
     return 1 if failures else 0
 
 
 def _is_cut(options: argparse.Namespace) -> bool:
-    return not (options.whole or options.pairs or options.fours) and options.ablate is None
+    return not (options.whole or options.pairs or options.fours or options.offers) and options.ablate is None
 
 
 def _is_in_half(task: str, options: argparse.Namespace) -> bool:
-    return options.half is None or options.half == HALVES.get(task)
+    return options.half is None or HALVES.get(task) in options.half
 
 
 def _read_costs(options: argparse.Namespace) -> Rows:

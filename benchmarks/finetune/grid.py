@@ -12,6 +12,8 @@ SHORT = 300
 LONG = 2000
 FLEETS: Final = (2, 4, 8)
 SHORTER_SHARE: Final = 0.9
+FLOOR_SHARE: Final = 0.8
+"""No model may be worse than one machine's with this share of the steps."""
 OTHERS: Final[tuple[Method, ...]] = ("synchronous", "diloco", "gossip")
 FIRST_FACTOR: Final = 8
 """The search for the best learning rate begins at this multiple of the recipe's, and doubles or halves it."""
@@ -28,6 +30,7 @@ class Series:
         methods: Further methods, which run only on the largest fleet.
         like: A key of ``PRICED_JOBS``, or empty.
         seeds: The number of seeds.
+        has_floor: Whether one machine also trains ``FLOOR_SHARE`` of the steps.
     """
 
     task: str
@@ -39,6 +42,7 @@ class Series:
     timing: Timing = "virtual"
     like: str = ""
     seeds: int = 2
+    has_floor: bool = False
 
 
 BUDGETS: Final = {"1B on S3 for $5 a day": 5.0, "1B on S3 for $11 a day": 11.0}
@@ -97,8 +101,24 @@ WHOLE_GRID: Final = (
     Series("whole-embeddings", 500, 1, fleets=(2,)),
     Series("whole-intents", 600, 1, fleets=(2, 4)),
     Series("whole-unclipped", 600, 1, fleets=(2, 4)),
+    Series("scratch-gan", 1200, 0.3, fleets=(2,), seeds=5),
+    Series("whole-minilm-brief", 150, 0.1, fleets=(2,)),
     *FEW_MERGES,
 )
+
+UNSEEN: Final = (
+    Series("unseen-gpt2", 120, 0.05),
+    Series("unseen-head", 250, 0.05),
+    Series("unseen-resnet", 400, 0.3),
+    Series("unseen-tags", 600, 1),
+    Series("unseen-student", 900, 1),
+    Series("unseen-lstm", 1200, 0.3),
+    Series("unseen-topics", 1600, 0.3),
+    Series("unseen-gaps", 2500, 1),
+    Series("unseen-questions", 2500, 0.05),
+    Series("unseen-vae", 4000, 0.3),
+)
+"""Jobs of other kinds, lengths and rates, which only judge the rules."""
 
 
 def list_pairs() -> list[Series]:
@@ -112,6 +132,11 @@ def list_pairs() -> list[Series]:
 def list_fours() -> list[Series]:
     """Return the whole fine-tunes of 600 steps at one step per bit, as series on four machines."""
     return [replace(series, fleets=(4,)) for series in list_pairs() if (series.steps, series.steps_per_bit) == (600, 1)]
+
+
+def list_offers() -> list[Series]:
+    """Return each job of the whole models, also the unseen ones, as a series that is offered 2, 4 and 8 machines."""
+    return [replace(series, fleets=FLEETS, has_floor=True) for series in (*list_pairs(), *UNSEEN)]
 
 
 def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = SHORT) -> Trial:
@@ -185,6 +210,8 @@ def list_trials(series: Series, rows: Rows, seed: int = 0) -> Iterator[Trial]:
     is_cheap = series.steps == SHORT and not task.is_whole
     yield from (replace(alone, seed=other) for other in range(3 if is_cheap else series.seeds))
     yield from (alone, replace(alone, steps=round(SHORTER_SHARE * series.steps)), replace(alone, timing=series.timing))
+    if series.has_floor:
+        yield replace(alone, steps=round(FLOOR_SHARE * series.steps))
     if task.has_untrained_text and is_cheap:  # shows what one machine forgets for a lower loss
         yield replace(alone, steps=2 * SHORT)
     shared = replace(

@@ -2,12 +2,10 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 from benchmarks.finetune.grid import FEW_MERGES
-from benchmarks.finetune.tasks import TASKS, Kind, Task
-
-Half: TypeAlias = Literal["tuning", "judging"]
+from benchmarks.finetune.tasks import TASKS, Half, Kind, Task
 
 STUDIED: Final = frozenset({"whole-minilm", "whole-sgd"})
 """No rule was chosen on these tasks, but they served in studies of the rules. So they can't judge them."""
@@ -20,6 +18,7 @@ FAMILIES: Final[Mapping[Kind, str]] = {
     "draw digits": "diffusion",
     "classify gray images": "from scratch",
     "write letters": "from scratch",
+    "draw points": "from scratch",
 }
 """The families of the tasks that aren't supervised fine-tunes on text."""
 
@@ -36,9 +35,11 @@ def name_family(task: Task) -> str:
 def divide(tasks: Collection[Task]) -> dict[str, Half]:
     """Return each task's half, by its name. No result has a say in it.
 
-    A task that has shaped the rules is for tuning. Each other one, in the given order, joins the half that has fewer
-    tasks of its family, and the judging half in a tie.
+    A task may name its own. One that has shaped the rules is for tuning. Each other one, in the given order, joins the
+    half that has fewer tasks of its family, and the judging half in a tie.
     """
+    named = {task.name: task.half for task in tasks if task.half}
+    tasks = [task for task in tasks if not task.half]
     halves: dict[str, Half] = {task.name: "tuning" for task in tasks if not task.confirms or task.name in STUDIED}
     surplus = Counter(name_family(task) for task in tasks if task.name in halves)  # of the tuning half
     for task in tasks:
@@ -47,7 +48,7 @@ def divide(tasks: Collection[Task]) -> dict[str, Half]:
             is_judging = surplus[family] >= 0
             halves[task.name] = "judging" if is_judging else "tuning"
             surplus[family] += -1 if is_judging else 1
-    return halves
+    return halves | named
 
 
 HALVES: Final[Mapping[str, Half]] = divide(TASKS.values())

@@ -3,55 +3,42 @@
 import copy
 import functools
 import random
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
-from benchmarks.finetune import data, diffusion, encoders, grpo, scratch
+from benchmarks.finetune import data, diffusion, encoders, gan, grpo, scratch, unseen
+from benchmarks.finetune.job import (
+    HELD_OUT_CLASSES,
+    IGNORED,
+    QUESTION_TOKENS,
+    RARE,
+    Batch,
+    Job,
+    Sample,
+    collate_text,
+    cut_vocabulary,
+    make_batches,
+    split_intents,
+)
 from benchmarks.finetune.tasks import Kind, Task
 
-Sample: TypeAlias = Mapping[str, Any]
-Batch: TypeAlias = dict[str, Tensor]
-
-IGNORED: Final = -100
-# Longer texts are cut or left out, and rare tokens share one row, so that a training takes seconds on one core.
-QUESTION_TOKENS = 16
 PROBLEM_TOKENS = 128
-VOCABULARY = 2048
 WHOLE_PROBLEM_TOKENS: Final = 140
-RARE: Final = 0
 IMAGE_SIDE = 32
 NOISE_DRAWS = 10
-HELD_OUT_CLASSES = 3072
 HELD_OUT_TEXTS = 384
 HELD_OUT_PROBLEMS = 96
 UNTRAINED_TEXTS = 128
 HELD_OUT_LINES: Final = 2048
 LABEL_NOISE: Final = 0.6
 """The standard deviation of the noise in a regression's labels. That of their true values is 1."""
-
-
-@dataclass(frozen=True, slots=True)
-class Job:
-    """A model with its data. ``untrained`` is text that a language model shouldn't forget."""
-
-    task: Task
-    model: Any
-    samples: Sequence[Sample]
-    held_out: Sequence[Batch]
-    collate: Callable[[Sequence[Sample]], Batch]
-    untrained: Sequence[Batch] = ()
-
-    @property
-    def trained(self) -> list[torch.nn.Parameter]:
-        return [parameter for parameter in self.model.parameters() if parameter.requires_grad]
 
 
 def flatten(tensors: Iterable[Tensor]) -> Tensor:
@@ -91,50 +78,32 @@ def _cut_layers(model: Any, count: int) -> None:
     model.config.num_hidden_layers = len(layers)
 
 
-def _cut_vocabulary(task: Task, model: Any, texts: Iterable[Sequence[int]]) -> Callable[[Sequence[int]], list[int]]:
-    """Shrink the model's embeddings to the tokens in ``texts``, and return a function that renumbers a text.
-
-    A whole model keeps every token that occurs, and a cut one only the most frequent.
-    """
-    counts = Counter(token for text in texts for token in text)
-    unused = min(set(range(len(counts) + 1)) - counts.keys())
-    frequent = [*counts.most_common(), (unused, 0)] if task.is_whole else counts.most_common(VOCABULARY)
-    kept = [token for token, _ in reversed(frequent)]  # the last of them stands for all rarer ones
-    layers = filter(None, (model.get_input_embeddings(), model.get_output_embeddings()))
-    for weight in {layer.weight for layer in layers}:
-        weight.data[: len(kept)] = weight.data[kept]
-    model.resize_token_embeddings(len(kept))
-    numbers = {token: number for number, token in enumerate(kept)}
-    return lambda text: [numbers.get(token, RARE) for token in text]
-
-
-def _read_intents(folder: Path | None, held_out: int) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
-    test = data.read_intents(folder, "test")
-    return data.read_intents(folder, "train"), random.Random(0).sample(test, min(held_out, len(test)))
-
-
 def _load_classifier(task: Task, folder: Path | None) -> Job:
+    from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-    train, test = _read_intents(folder, HELD_OUT_CLASSES)
-    intents = sorted({intent for _, intent in train})
+    train, test = split_intents(folder, HELD_OUT_CLASSES)
+    intents = sorted({intent for _, intent in train})[: task.classes or None]
+    train, test = ([row for row in rows if row[1] in intents] for rows in (train, test))
     tokenizer = AutoTokenizer.from_pretrained(task.model)
     texts = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
     layers: dict[str, Any] = {} if task.is_whole else {"num_hidden_layers": task.layers}
     model = AutoModelForSequenceClassification.from_pretrained(task.model, num_labels=len(intents), **layers)
-    renumber = _cut_vocabulary(task, model, texts)
+    renumber = cut_vocabulary(task, model, texts)
     samples = [
         {"input_ids": renumber(text), "labels": intents.index(intent)}
         for text, (_, intent) in zip(texts, train + test, strict=True)
     ]
-    return Job(task, model, samples[: len(train)], _make_batches(samples[len(train) :], collate_text), collate_text)
+    if task.is_lora:
+        model = get_peft_model(model, LoraConfig(r=16, lora_alpha=32, task_type="SEQ_CLS"))
+    return Job(task, model, samples[: len(train)], make_batches(samples[len(train) :], collate_text), collate_text)
 
 
 def _load_encoder(task: Task, folder: Path | None) -> Job:
     """Return a regression, a reward model or embeddings. All seeds have the same labels and pairs."""
     from transformers import AutoModel, AutoModelForSequenceClassification, AutoTokenizer
 
-    train, test = _read_intents(folder, HELD_OUT_CLASSES)
+    train, test = split_intents(folder, HELD_OUT_CLASSES)
     intents = sorted({intent for _, intent in train})
     tokenizer = AutoTokenizer.from_pretrained(task.model)
     texts = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
@@ -143,7 +112,7 @@ def _load_encoder(task: Task, folder: Path | None) -> Job:
         model = AutoModel.from_pretrained(task.model, add_pooling_layer=False)
     else:
         model = AutoModelForSequenceClassification.from_pretrained(task.model, num_labels=1)
-    renumber = _cut_vocabulary(task, model, [*texts, *names.values()])
+    renumber = cut_vocabulary(task, model, [*texts, *names.values()])
     questions = [(renumber(text), intent) for text, (_, intent) in zip(texts, train + test, strict=True)]
     draws = random.Random(0)
     values = {intent: draws.gauss(0, 1) for intent in intents}
@@ -164,7 +133,7 @@ def _load_encoder(task: Task, folder: Path | None) -> Job:
 
     collate = collate_text if task.kind == "rate questions" else encoders.collate_pairs
     samples = make_samples(questions[: len(train)])
-    return Job(task, model, samples, _make_batches(make_samples(questions[len(train) :]), collate), collate)
+    return Job(task, model, samples, make_batches(make_samples(questions[len(train) :]), collate), collate)
 
 
 def _load_language_model(task: Task, folder: Path | None) -> Job:
@@ -183,10 +152,13 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
         pairs = zip((question[:longest_question] + cue for question in questions), answers, strict=True)
         return [(prompt, answer) for prompt, answer in pairs if len(prompt + answer) <= longest]
 
-    intents = _read_intents(folder, HELD_OUT_TEXTS)
+    intents = split_intents(folder, HELD_OUT_TEXTS)
     if task.kind == "solve problems":
         train = encode(data.read_problems(folder, "train"), longest)
         test = encode(data.read_problems(folder, "test"), longest)[:HELD_OUT_PROBLEMS]
+    elif task.kind == "write questions":
+        turned = ([(intent.replace("_", " "), text) for text, intent in rows] for rows in intents)
+        train, test = ([(cue, text[:QUESTION_TOKENS]) for cue, text in encode(rows, longest)] for rows in turned)
     else:
         train, test = (encode(rows, QUESTION_TOKENS) for rows in intents)
     questions = [tokenizer.encode(text)[:QUESTION_TOKENS] for text, _ in intents[1][:UNTRAINED_TEXTS]]
@@ -198,7 +170,7 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
     if not task.is_whole:
         _cut_layers(model, task.layers)
     known = train + test if task.is_whole else train
-    renumber = _cut_vocabulary(task, model, [*(prompt + answer for prompt, answer in known), *questions])
+    renumber = cut_vocabulary(task, model, [*(prompt + answer for prompt, answer in known), *questions])
 
     def make_samples(pairs: Iterable[tuple[list[int], list[int]]]) -> list[Sample]:
         return [
@@ -228,8 +200,10 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
         "prefer intents": (make_preferences, _collate_pairs),
         "name topics": (make_prompts, grpo.collate),
     }.get(task.kind, (make_samples, collate_text))
-    untrained = _make_batches(make_samples(([], text) for text in questions), collate_text)
-    return Job(task, model, make(train), _make_batches(make(test), collate), collate, untrained)
+    untrained = make_batches(make_samples(([], text) for text in questions), collate_text)
+    if not task.has_untrained_text:
+        untrained = []
+    return Job(task, model, make(train), make_batches(make(test), collate), collate, untrained)
 
 
 def _load_images(task: Task, folder: Path | None) -> Job:
@@ -240,9 +214,10 @@ def _load_images(task: Task, folder: Path | None) -> Job:
         return [{"image": image, "labels": int(label)} for image, label in zip(images, labels, strict=True)]
 
     config = AutoConfig.from_pretrained(task.model, num_labels=10)
-    config.depths, config.hidden_sizes = config.depths[: task.layers], config.hidden_sizes[: task.layers]
+    kept = slice(task.layers or None)
+    config.depths, config.hidden_sizes = config.depths[kept], config.hidden_sizes[kept]
     model = AutoModelForImageClassification.from_pretrained(task.model, config=config, ignore_mismatched_sizes=True)
-    held_out = _make_batches(encode("test")[:HELD_OUT_CLASSES], _collate_images)
+    held_out = make_batches(encode("test")[:HELD_OUT_CLASSES], _collate_images)
     return Job(task, model, encode("train"), held_out, _collate_images)
 
 
@@ -262,20 +237,20 @@ def _load_encoder_decoder(task: Task, folder: Path | None) -> Job:
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
 
-    train, test = _read_intents(folder, HELD_OUT_TEXTS)
+    train, test = split_intents(folder, HELD_OUT_TEXTS)
     tokenizer = AutoTokenizer.from_pretrained(task.model)
     questions = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
     answers = tokenizer([intent.replace("_", " ") for _, intent in train + test])["input_ids"]
     model = AutoModelForSeq2SeqLM.from_pretrained(task.model, dropout_rate=0.0, use_cache=False)
     start = [model.config.decoder_start_token_id]
-    renumber = _cut_vocabulary(task, model, [start, *questions, *answers])
+    renumber = cut_vocabulary(task, model, [start, *questions, *answers])
     samples = [
         {"input_ids": renumber(text), "decoder_input_ids": renumber(start + answer[:-1]), "labels": renumber(answer)}
         for text, answer in zip(questions, answers, strict=True)
     ]
     if task.is_lora:
         model = get_peft_model(model, LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
-    held_out = _make_batches(samples[len(train) :], _collate_translations)
+    held_out = make_batches(samples[len(train) :], _collate_translations)
     return Job(task, model, samples[: len(train)], held_out, _collate_translations)
 
 
@@ -287,7 +262,7 @@ def _load_gray_images(task: Task, folder: Path | None) -> Job:
 
     collate: Callable[..., Batch] = torch.utils.data.default_collate
     model = scratch.CLASSIFIERS[task.model]()
-    return Job(task, model, encode("train"), _make_batches(encode("test"), collate), collate)
+    return Job(task, model, encode("train"), make_batches(encode("test"), collate), collate)
 
 
 def _load_letters(task: Task, folder: Path | None) -> Job:
@@ -297,23 +272,9 @@ def _load_letters(task: Task, folder: Path | None) -> Job:
         return [{"input_ids": line, "labels": line} for line in lines]
 
     collate: Callable[..., Batch] = torch.utils.data.default_collate
-    held_out = _make_batches(encode("test")[:HELD_OUT_LINES], collate)
-    return Job(task, scratch.Transformer(), encode("train"), held_out, collate)
-
-
-def _make_batches(samples: Sequence[Sample], collate: Callable[[Sequence[Sample]], Batch]) -> list[Batch]:
-    ordered = sorted(samples, key=lambda sample: len(sample.get("input_ids", ())))  # for less padding
-    return [collate(ordered[start : start + 16]) for start in range(0, len(ordered), 16)]
-
-
-def collate_text(samples: Sequence[Sample]) -> Batch:
-    tokens = [torch.tensor(sample["input_ids"]) for sample in samples]
-    labels = [torch.tensor(sample["labels"]) for sample in samples]
-    return {
-        "input_ids": pad_sequence(tokens, batch_first=True),
-        "attention_mask": pad_sequence([torch.ones_like(row) for row in tokens], batch_first=True),
-        "labels": pad_sequence(labels, True, IGNORED) if labels[0].ndim else torch.stack(labels),
-    }
+    held_out = make_batches(encode("test")[:HELD_OUT_LINES], collate)
+    model = scratch.Recurrent() if task.model == "lstm" else scratch.Transformer()
+    return Job(task, model, encode("train"), held_out, collate)
 
 
 def _collate_translations(samples: Sequence[Sample]) -> Batch:
@@ -347,4 +308,7 @@ LOADERS: Final[Mapping[Kind, Callable[[Task, Path | None], Job]]] = {
     "rate questions": _load_encoder,
     "reward intents": _load_encoder,
     "embed questions": _load_encoder,
+    "write questions": _load_language_model,
+    "draw points": gan.load,
+    **unseen.LOADERS,
 }

@@ -7,18 +7,21 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from benchmarks.finetune import diffusion, encoders, grpo
-from benchmarks.finetune.jobs import IGNORED, Batch, Job
+from benchmarks.finetune import diffusion, encoders, gan, grpo, unseen
+from benchmarks.finetune.job import IGNORED, Batch, Job
 
 DPO_BETA: Final = 0.1  # TRL's default
+SCORES: Final = {**encoders.SCORES, **unseen.SCORES}
 
 
 def compute_loss(job: Job, batch: Batch) -> Tensor:
     """Return the loss that the task's trainer computes."""
-    if job.task.kind in encoders.SCORES:
-        return encoders.SCORES[job.task.kind](job.model, [batch])[0]
+    if job.task.kind in SCORES:
+        return SCORES[job.task.kind](job.model, [batch])[0]
     if job.task.kind == "name topics":
         return grpo.compute_loss(job.model, batch)
+    if job.task.kind == "draw points":
+        return gan.compute_loss(job.model, batch)
     if job.task.kind == "draw digits":
         return diffusion.compute_loss(job.model, batch)
     if job.task.kind == "prefer intents":
@@ -41,11 +44,11 @@ def evaluate(job: Job) -> tuple[float, float, float | None]:
         margins = torch.cat([_compute_margins(job.model, batch) for batch in job.held_out])
         loss = float(-functional.logsigmoid(margins).mean())
         accuracy = float((margins > 0).float().mean())
-    elif job.task.kind in encoders.SCORES:
-        loss, accuracy = map(float, encoders.SCORES[job.task.kind](job.model, job.held_out))
+    elif job.task.kind in SCORES:
+        loss, accuracy = map(float, SCORES[job.task.kind](job.model, job.held_out))
     else:
-        score = {"name topics": grpo.score, "draw digits": diffusion.score}.get(job.task.kind, _score)
-        loss, accuracy = score(job.model, job.held_out)
+        scores = {"name topics": grpo.score, "draw digits": diffusion.score, "draw points": gan.score}
+        loss, accuracy = scores.get(job.task.kind, _score)(job.model, job.held_out)
     return round(loss, 4), round(accuracy, 4), round(_score(job.model, job.untrained)[0], 4) if job.untrained else None
 
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.finetune.jobs import Batch, Job, load_job, measure_distance
+from benchmarks.finetune.job import Batch, Job
+from benchmarks.finetune.jobs import load_job, measure_distance
 from benchmarks.finetune.losses import compute_loss, evaluate
 from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.signals import Signals
@@ -43,7 +44,8 @@ class PlainLoop:
             numbers: The numbers of the batches.
             done: How many of the job's steps are done, which decides the learning rate.
         """
-        self.optimizer.param_groups[0]["lr"] = self._script.rate * self._script.compute_rate_factor(done)
+        for group in self.optimizer.param_groups:
+            group["lr"] = group["initial_lr"] * self._script.compute_rate_factor(done)
         self.optimizer.zero_grad()
         total = 0.0
         for number in numbers:

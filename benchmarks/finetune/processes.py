@@ -11,7 +11,8 @@ from typing import Any, TypeAlias
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from benchmarks.finetune.jobs import Job, load_job
+from benchmarks.finetune.job import Job
+from benchmarks.finetune.jobs import load_job
 from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.tasks import TASKS

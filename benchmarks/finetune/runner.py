@@ -15,7 +15,8 @@ from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Final
 
-from benchmarks.finetune.jobs import Job, load_job
+from benchmarks.finetune.job import Job
+from benchmarks.finetune.jobs import load_job
 from benchmarks.finetune.link import R2, throttle
 from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.processes import run_nodes

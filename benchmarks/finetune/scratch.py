@@ -118,3 +118,17 @@ class Transformer(nn.Module):
     def forward(self, input_ids: Tensor, logits_to_keep: Tensor | None = None) -> Output:
         hidden = self.norm(self.blocks(self.letters(input_ids) + self.places.weight))
         return Output(self.head(hidden if logits_to_keep is None else hidden[:, logits_to_keep]))
+
+
+class Recurrent(nn.Module):
+    """Predicts the next letter with an LSTM."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.letters = nn.Embedding(LETTERS, WIDTH)
+        self.cells = nn.LSTM(WIDTH, 2 * WIDTH, batch_first=True)
+        self.head = nn.Linear(2 * WIDTH, LETTERS)
+
+    def forward(self, input_ids: Tensor, logits_to_keep: Tensor | None = None) -> Output:
+        hidden, _ = self.cells(self.letters(input_ids))
+        return Output(self.head(hidden if logits_to_keep is None else hidden[:, logits_to_keep]))

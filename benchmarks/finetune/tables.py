@@ -64,7 +64,7 @@ def format_summary(rows: Rows) -> str:
             lines.append([*job, str(trial.nodes), f"{mean.time_ratio:.1f}", *losses, _name_quality(seeds)])
             job = [""] * len(job)
     figures = ["simulated speed-up", "loss alone", "loss shared", "the model is"]
-    return _format_table(["job", "parameters", "batch", "steps", "machines", *figures], lines)
+    return format_table(["job", "parameters", "batch", "steps", "machines", *figures], lines)
 
 
 def format_fleets(rows: Rows) -> str:
@@ -79,7 +79,7 @@ def format_fleets(rows: Rows) -> str:
         spread = f"{speed_ups[0]:.1f} to {speed_ups[-1]:.1f}" if len(means) > 1 else ""
         good = sum(mean.is_as_good for mean in means)
         lines.append([str(nodes), f"{median(speed_ups):.1f}", spread, f"{good} of {len(means)}"])
-    return _format_table(["machines", "median speed-up", "range", "cases that are as good"], lines)
+    return format_table(["machines", "median speed-up", "range", "cases that are as good"], lines)
 
 
 def format_grid(rows: Rows, seed: int = 0) -> str:
@@ -97,7 +97,7 @@ def format_grid(rows: Rows, seed: int = 0) -> str:
             lines.append(
                 [*_describe(series, trial), _format_limits(first), *(cells.get(nodes, "") for nodes in FLEETS)]
             )
-    return _format_table(["task", "steps", "rate", "link", "1 machine (limit)", *map(str, FLEETS)], lines)
+    return format_table(["task", "steps", "rate", "link", "1 machine (limit)", *map(str, FLEETS)], lines)
 
 
 def format_methods(rows: Rows, seed: int = 0) -> str:
@@ -108,7 +108,7 @@ def format_methods(rows: Rows, seed: int = 0) -> str:
         for trial, verdict in judge_series(series, rows, seed).items()
         if trial.method in series.methods
     )
-    return _format_table(["task", "steps", "rate", "link", "method", f"{FLEETS[-1]} machines"], lines)
+    return format_table(["task", "steps", "rate", "link", "method", f"{FLEETS[-1]} machines"], lines)
 
 
 def format_pairs(rows: Rows) -> str:
@@ -124,7 +124,7 @@ def format_pairs(rows: Rows) -> str:
         )
         lines.append([job, *losses, *accuracies, f"{mean.time_ratio:.2f}", *_name_verdicts(seeds)])
     figures = ["loss alone", "limit", "on 2", "accuracy alone", "limit", "on 2", "speed-up"]
-    return _format_table(["job", *figures, "forgets more by", "mean", "each seed"], lines)
+    return format_table(["job", *figures, "forgets more by", "mean", "each seed"], lines)
 
 
 def format_whole(rows: Rows) -> str:
@@ -144,7 +144,7 @@ def format_whole(rows: Rows) -> str:
         jobs.setdefault((alone, limit), []).append(_format_fleet(trial, seeds))
     head = ["job", "loss", "accuracy", "speed-up", "merges", "forgets more by", "mean", "each seed"]
     lines = (line for job, fleets in jobs.items() for line in (*job, *fleets))
-    return _format_table(head, ([*line, *[""] * (len(head) - len(line))] for line in lines))
+    return format_table(head, ([*line, *[""] * (len(head) - len(line))] for line in lines))
 
 
 def format_targets(grid: Sequence[Series], rows: Rows) -> str:
@@ -164,7 +164,7 @@ def format_targets(grid: Sequence[Series], rows: Rows) -> str:
         figures = ("; ".join(map(format_figure, seeds)) for format_figure in SEED_FIGURES.values())
         outcome = f"**{', '.join(misses)}**" if misses else "met"
         lines.append([*job, *figures, f"{find_least_speed_up(series):.2f}", outcome])
-    table = _format_table(["task", "half", "steps", "machines", *SEED_FIGURES, "least speed-up", "target"], lines)
+    table = format_table(["task", "half", "steps", "machines", *SEED_FIGURES, "least speed-up", "target"], lines)
     measured = f" Measured at {', '.join(sorted(commits))}." if any(commits) else ""
     return f"{table}\n{met} of {len(grid)} jobs meet their target.{measured}\n"
 
@@ -191,7 +191,7 @@ def format_ablation(rows: Rows) -> str:
             lines.append([f"*{_name_cell(cell)}*", *format_changes(baseline, baseline)])
             results = ((rule, _read_seeds(replace(cell, without=rule), rows)) for rule in rules)
             lines += ([f"`{rule}`", *format_changes(baseline, without)] for rule, without in results if without)
-    return _format_table(["*job*, or rule", *EFFECTS], lines)
+    return format_table(["*job*, or rule", *EFFECTS], lines)
 
 
 def _read_seeds(cell: Trial, rows: Rows) -> list[Result]:
@@ -257,7 +257,7 @@ def _format_verdict(verdict: Verdict) -> str:
     return text
 
 
-def _format_table(head: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+def format_table(head: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
     return "".join(f"| {' | '.join(line)} |\n" for line in (head, ["---"] * len(head), *lines))
 
 

@@ -1,7 +1,7 @@
 """The benchmark's tasks: small pretrained models, whole or cut to a few layers, and tiny ones from scratch."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
 Kind: TypeAlias = Literal[
@@ -18,9 +18,17 @@ Kind: TypeAlias = Literal[
     "rate questions",
     "reward intents",
     "embed questions",
+    "draw points",
+    "write questions",
+    "fill gaps",
+    "tag words",
+    "list topics",
+    "imitate embeddings",
+    "encode images",
 ]
-Optimizer: TypeAlias = Literal["adamw", "prodigy", "prodigy as in diffusers", "sgd", "lion"]
-Decay: TypeAlias = Literal["linear", "cosine", "none"]
+Optimizer: TypeAlias = Literal["adamw", "prodigy", "prodigy as in diffusers", "sgd", "lion", "two adams"]
+Decay: TypeAlias = Literal["linear", "cosine", "exponential", "none"]
+Half: TypeAlias = Literal["tuning", "judging", "unseen"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +41,13 @@ class Task:
         batch: The samples in a step.
         rate: The learning rate that such recipes usually have.
         samples: If not 0, the job has only this number of samples, and repeats them in epochs.
+        classes: If not 0, a classifier learns only this number of the intents.
+        half: What the task is used for. With None, ``halves.py`` decides.
         confirms: Whether the task was kept out of the choice of the library's rules.
         is_bf16: Whether weights, gradients and the optimizer's state are in bf16, without a copy in fp32.
         has_long_steps: Whether a step takes ten seconds, as with much gradient accumulation.
         warmup: The share of the steps in which the learning rate rises.
-        decay: How the learning rate falls to zero after the warmup.
+        decay: How the learning rate falls after the warmup.
         clips: Whether the gradient's norm is limited to 1.
         average_decay: If not 0, the result is a moving average of the weights.
         cpu_seconds: The processor time of a step, and of one node's part in a merge, for estimates.
@@ -60,6 +70,8 @@ class Task:
     clips: bool = True
     average_decay: float = 0.0
     optimizer: Optimizer = "adamw"
+    classes: int = 0
+    half: Half | None = None
     cpu_seconds: tuple[float, float] = (0.05, 0.05)
 
     @property
@@ -78,7 +90,7 @@ class Task:
 
     @property
     def has_untrained_text(self) -> bool:
-        return not self.kind.startswith("classify")
+        return not self.kind.startswith("classify") and self.kind != "write questions"
 
 
 PYTHIA = "EleutherAI/pythia-14m"
@@ -87,6 +99,7 @@ SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 BERT = "google/bert_uncased_L-2_H-128_A-2"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 T5: Final = "google-t5/t5-small"
+RESNET: Final = "microsoft/resnet-18"
 
 # Recipes use 2e-4 for LoRA, 2e-5 for whole causal models, and up to 1e-4 for small encoders and image models.
 TASKS: Final[Mapping[str, Task]] = {
@@ -99,7 +112,7 @@ TASKS: Final[Mapping[str, Task]] = {
         Task("epochs", "SmolLM2, LoRA SFT, 6 epochs", "write intents", SMOL, 2, 4, 2e-4, True, 200, confirms=True),
         Task("dpo", "Pythia, LoRA DPO", "prefer intents", PYTHIA, 6, 2, 2e-4, is_lora=True, confirms=True),
         Task("minilm", "MiniLM, full", "classify intents", MINILM, 1, 8, 1e-4, confirms=True),
-        Task("images", "ResNet-18, full", "classify images", "microsoft/resnet-18", 2, 16, 1e-4, confirms=True),
+        Task("images", "ResNet-18, full", "classify images", RESNET, 2, 16, 1e-4, confirms=True),
         # These end near convergence, where a longer step no longer wins by itself.
         Task("whole-lora", "Pythia, LoRA SFT", "solve problems", PYTHIA, 0, 1, 2e-4,
              is_lora=True, cpu_seconds=(0.08, 0.05)),
@@ -170,5 +183,29 @@ TASKS: Final[Mapping[str, Task]] = {
              is_lora=True, confirms=True, cpu_seconds=(0.3, 0.07)),
         Task("short-lora-intents", "Pythia, LoRA on intents, high rate", "write intents", PYTHIA, 0, 8, 1e-3,
              is_lora=True, confirms=True, warmup=0.0, cpu_seconds=(0.15, 0.07)),
+        # Two machines have harmed these.
+        Task("scratch-gan", "GAN from scratch", "draw points", "", 0, 32, 3e-3, half="tuning",
+             warmup=0.0, decay="exponential", clips=False, optimizer="two adams", cpu_seconds=(0.002, 0.01)),
+        Task("whole-minilm-brief", "MiniLM, full, four classes", "classify intents", MINILM, 0, 16, 1e-4, half="tuning",
+             classes=4, warmup=0.0, cpu_seconds=(0.2, 0.35)),
+        # No rule may be fitted to these, and none of them may change because of a result on several machines.
+        *(replace(task, half="unseen", confirms=True) for task in (
+            Task("unseen-gaps", "BERT-Tiny, full, masked words", "fill gaps", BERT, 0, 8, 2e-4, warmup=0.06),
+            Task("unseen-tags", "BERT-Tiny, full, tagging", "tag words", BERT, 0, 16, 1e-4, warmup=0.0),
+            Task("unseen-topics", "BERT-Tiny, full, several labels", "list topics", BERT, 0, 16, 1e-3, warmup=0.06),
+            Task("unseen-student", "BERT-Tiny, full, distillation", "imitate embeddings", BERT, 0, 16, 5e-4,
+                 decay="cosine"),
+            Task("unseen-resnet", "ResNet-18, full", "classify images", RESNET, 0, 16, 3e-4,
+                 warmup=0.05, decay="cosine", clips=False),
+            Task("unseen-head", "MiniLM, LoRA with a new head", "classify intents", MINILM, 0, 16, 2e-3,
+                 is_lora=True, warmup=0.0),
+            Task("unseen-gpt2", "DistilGPT2, LoRA on questions", "write questions", GPT2, 0, 4, 5e-4,
+                 is_lora=True, warmup=0.0),
+            Task("unseen-questions", "Pythia, LoRA on questions", "write questions", PYTHIA, 0, 4, 3e-4,
+                 is_lora=True, warmup=0.03, decay="cosine"),
+            Task("unseen-vae", "VAE from scratch", "encode images", "", 0, 64, 1e-3,
+                 warmup=0.0, decay="none", clips=False),
+            Task("unseen-lstm", "LSTM from scratch", "write letters", "lstm", 0, 16, 5e-3, warmup=0.0),
+        )),
     )
 }  # fmt: skip

@@ -11,13 +11,16 @@ from prodigyopt import Prodigy  # type: ignore[import-untyped]
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
-from benchmarks.finetune.jobs import IGNORED, Batch, Job, Sample
+from benchmarks.finetune import gan
+from benchmarks.finetune.job import IGNORED, Batch, Job, Sample
 from benchmarks.finetune.lion import Lion
 from benchmarks.finetune.tasks import Task
 
 WORKERS: Final = 2
 """The data loader's workers, as in common recipes. The steps that they load are claimed in advance."""
 MAX_GRADIENT_NORM: Final = 1.0
+LAST_RATE_FACTOR: Final = 0.969**40
+"""Where an exponential decay ends: 40 epochs, each with 3.1 % less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +48,8 @@ class Script:
             optimizer = torch.optim.AdamW(job.trained, self.rate, weight_decay=0.0, fused=True)
         elif self.task.optimizer == "sgd":
             optimizer = torch.optim.SGD(job.trained, self.rate, momentum=0.9, weight_decay=5e-4, fused=True)
+        elif self.task.optimizer == "two adams":
+            optimizer = gan.make_optimizer(job.model, self.rate)
         elif self.task.optimizer == "lion":
             optimizer = Lion(job.trained, self.rate)
         else:
@@ -56,7 +61,12 @@ class Script:
         if step < self.warmup_steps:
             return step / self.warmup_steps
         remaining = max(0.0, (self.steps - step) / (self.steps - self.warmup_steps))
-        return {"linear": remaining, "cosine": (1 - math.cos(math.pi * remaining)) / 2, "none": 1.0}[self.task.decay]
+        return {
+            "linear": remaining,
+            "cosine": (1 - math.cos(math.pi * remaining)) / 2,
+            "exponential": math.pow(LAST_RATE_FACTOR, 1 - remaining),
+            "none": 1.0,
+        }[self.task.decay]
 
 
 def prepare(script: Script, job: Job) -> Callable[[], object]:

@@ -16,7 +16,8 @@ import numpy as np
 import torch
 
 from benchmarks.finetune.grid import BUDGETS, PRICED_JOBS, PRICED_SECONDS, PRICED_SHARE
-from benchmarks.finetune.jobs import Job, load_job, measure_distance
+from benchmarks.finetune.job import Job
+from benchmarks.finetune.jobs import load_job, measure_distance
 from benchmarks.finetune.link import R2
 from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.plain_loop import PlainLoop

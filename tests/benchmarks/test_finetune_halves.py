@@ -44,7 +44,8 @@ def test_no_task_leaves_or_joins_the_judging_half_unnoticed():
 
 def test_each_family_is_in_both_halves():
     families = {name_family(task) for task in TASKS.values()}
-    assert len({(name_family(task), HALVES[task.name]) for task in TASKS.values()}) == 2 * len(families)
+    halves = {(name_family(task), HALVES[task.name]) for task in TASKS.values() if task.half != "unseen"}
+    assert len(halves) == 2 * len(families)
 
 
 def test_tuned_tasks_never_judge_and_the_others_fill_the_smaller_half():

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from benchmarks.by_the_clock.script.job import Job
 from benchmarks.by_the_clock.script.settings import BATCH, REAL_JOB, Settings
-from benchmarks.finetune.jobs import IGNORED
+from benchmarks.finetune.job import IGNORED
 from benchmarks.finetune.losses import compute_loss
 
 MAX_GRADIENT_NORM = 1.0

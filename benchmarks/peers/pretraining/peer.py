@@ -19,7 +19,8 @@ from gradientmail.learner import Learner, align
 from gradientmail.protocol import Exchange, LocalCommits
 from gradientmail.syncer import Syncer
 
-from benchmarks.finetune.jobs import Batch, Job, load_job
+from benchmarks.finetune.job import Batch, Job
+from benchmarks.finetune.jobs import load_job
 from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.plain_loop import PlainLoop
 from benchmarks.finetune.trainers import Script
