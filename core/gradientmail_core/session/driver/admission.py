@@ -242,7 +242,7 @@ def _check_settings(own: Mapping[str, Any], founder: Mapping[str, Any]) -> None:
 
 def _refuse_step(gap: Gap, *, has_other_batches: bool) -> RunMismatch:
     """Return the error for a machine whose trial step differs from the job's."""
-    remedy = "Look for a value, a file or a version that differs here, and changes the loss or the batches."
+    remedy = "Look for a value, file, version or unseeded draw that differs here, and changes the loss or the batches."
     if has_other_batches:
         remedy += " Its other batch size or its lack of memory may be the cause, too."
     return RunMismatch(
