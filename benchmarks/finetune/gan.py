@@ -38,8 +38,8 @@ def load(task: Task, folder: Path | None) -> Job:
 
 def make_optimizer(game: Game, rate: float) -> torch.optim.Optimizer:
     """Return one Adam that makes the same steps as one for each half would."""
-    groups = [{"params": game.maker.parameters()}, {"params": game.judge.parameters(), "lr": JUDGE_RATE_FACTOR * rate}]
-    return torch.optim.Adam(groups, rate, betas=(0.5, 0.999))
+    judge: dict[str, Any] = {"params": game.judge.parameters(), "lr": JUDGE_RATE_FACTOR * rate}
+    return torch.optim.Adam([{"params": game.maker.parameters()}, judge], rate, betas=(0.5, 0.999))
 
 
 def compute_loss(game: Game, batch: Batch) -> Tensor:
