@@ -62,14 +62,11 @@ def main() -> None:
         job = JOBS[name]
         timing = simulate_in_full(job)
         plan = forecast_job(job)
-        best, worst = (
-            f"{seconds / timing.seconds - 1:+.0%}" for seconds in (plan.seconds, plan.seconds + plan.resting_seconds)
-        )
         print(
             f"| {name} | {job.parameters / 1e6:,.0f} M | {job.nodes} | {job.bandwidth * 8e-6:,.0f} "
             f"| {job.steps:,} of {job.step_seconds:g} s | {timing.seconds:,.0f} | {timing.merges:.0f} "
             f"| {timing.merges / count_possible_merges(job, timing):.2f} "
-            f"| {best if best == worst else f'{best} to {worst}'}, {plan.merges / timing.merges - 1:+.0%} |",
+            f"| {plan.seconds / timing.seconds - 1:+.0%}, {plan.merges / timing.merges - 1:+.0%} |",
             flush=True,
         )
 

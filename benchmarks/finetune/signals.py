@@ -1,8 +1,7 @@
 """Records what a run could know about harm to its model, without changing its training.
 
 * ``training_loss``: by the batch's number, so one machine's row with the same seed has the same batches.
-* ``delta_cosine``, ``trend``, ``delay``, ``overlap``: as the commits have them.
-* ``redundant``: the steps so far that only repeated what other nodes had learned, as a share of the job.
+* ``delta_cosine``, ``trend``, ``delay``: as the commits have them.
 * ``nodes``, ``rate_factor``: how the steps were scaled.
 """
 
@@ -68,5 +67,3 @@ class Signals:
             step = len(record.job_steps or ())
             measures = record.measures
             self.add(step, delta_cosine=record.cosine, trend=measures.trend, delay=measures.delay or None)
-            if measures.overlap is not None:
-                self.add(step, overlap=measures.overlap, redundant=measures.redundant / self._steps)

@@ -737,13 +737,13 @@ class TooManyNodes:
             return keep
         paying = self.nodes - len(self.spare)
         text = (f"{keep}. Now " if keep else "") + (
-            f"only {paying} of the {self.nodes} machines {'helps' if paying == 1 else 'help'}: the job has "
+            f"this job is long enough for {paying} of your {self.nodes} machines: it has "
             f"{self.steps:,} steps, and each machine makes about {max(self.delay, 1):.0f} during a merge. "
         )
         if self.prefers_speed:
             return text + "Your settings let all of them train, so the model may be worse than on one machine"
         return text + (
-            f"The others mostly rest, because they would make the model worse. You can give back "
+            f"The others mostly rest, because they could make the model worse. You can give back "
             f"{join_names(self.spare, shown=16)}. To train on all at the cost of quality, set GRADIENTMAIL_PREFER=speed"
         )
 
@@ -756,24 +756,6 @@ class NodeUnneeded:
 
     def __str__(self) -> str:
         return f"the job doesn't need node {self.node}"
-
-
-@dataclass(frozen=True, slots=True)
-class QualityUnknown:
-    """With ``split_work``: more nodes train than the ``safe_nodes`` of our measurements. Emitted once.
-
-    On up to ``safe_nodes`` machines, nearly all measured models were as good as on one. On more, the model may be
-    worse.
-    """
-
-    safe_nodes: int
-
-    def __str__(self) -> str:
-        return (
-            f"more than {self.safe_nodes} machines train. In our measurements, nearly all models were as good on "
-            f"{self.safe_nodes} as on one, but several were worse on more. The run can't measure this for your model, "
-            "so check it on held-out data"
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -1241,7 +1223,6 @@ Event: TypeAlias = (
     | EvaluationTakenOver
     | TooManyNodes
     | NodeUnneeded
-    | QualityUnknown
     | JobSummary
     | TokensAccounted
     | SyncerRoleChanged
@@ -1327,7 +1308,6 @@ def event_level(event: Event) -> int:
             | JobStopped()
             | EvaluationTakenOver()
             | JobSummary()
-            | QualityUnknown()
             | NodeInterrupted()
             | NodePreempted()
             | HandoverTaken()

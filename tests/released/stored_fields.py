@@ -283,7 +283,8 @@ def write_format_9():
 
 def write_format_10():
     yield from ("fence.fence_10", "assignment has format 10")
-    yield from (line for line in (*write_format_5(), *write_format_6()) if line.endswith(SINCE_FORMAT_10))
+    yield from (line for line in write_format_6() if line.endswith(SINCE_FORMAT_10))
+    yield from ("commit.measures.overlap", "commit.measures.redundant")  # until format 12
     yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=10).encode())
 
 
@@ -373,7 +374,7 @@ WRITERS = {
     13: write_format_13,
 }
 LINK_FIELDS = "assignment.holders[].slow_speed", "assignment.holders[].transfer_seconds"
-SINCE_FORMAT_10 = "measures.overlap", "measures.redundant", "rate.momentum"
+SINCE_FORMAT_10 = "rate.momentum"
 
 
 def list_stored_fields(number):

@@ -17,6 +17,6 @@ JSON. Export it from ``gradientmail_core/__init__.py``, and register it:
 
 A preset is a class method of ``DiLoCo``, and gets its command-line name in ``choices.py``.
 
-``job_*.py`` and ``agreement.py`` hold the rules of a *shared job*, in which the nodes divide the steps of one training.
+``job_*.py`` hold the rules of a *shared job*, in which the nodes divide the steps of one training.
 ``docs/job-rules.md`` has their equations. ``gossip*.py`` are for runs in which each node keeps its own model.
 """

@@ -5,9 +5,7 @@ They aren't settings, and no run stores them. Only simulated nodes get other one
 The reasons below use these terms:
 
 * *trend*: how much successive merges point the same way, beyond what noise would give.
-* *overlap*: the share of a delta that another node has learned too.
 * *delay*: how many of each other node's latest steps a node's weights lack.
-* *unknown steps*: all the steps that a node's weights lack, which is the delay times the number of other nodes.
 """
 
 import math
@@ -36,6 +34,8 @@ class JobRules:
 
     A script's first steps are often as long as new weights bear. A CNN that began with longer ones never recovered.
     """
+    ramp_share: float = 0.1
+    """The share of the job during which the rate's factor grows. It is the length of a usual warm-up."""
     ignored_trend: float = 0.2
     """Warm-up, or a delay of two steps or more, causes this trend even if the rate is too high. So it is subtracted."""
     warm_up_share: float = 0.15
@@ -95,69 +95,44 @@ class JobRules:
     """A round that was held up, as by a crash, counts as at most this multiple of the usual one."""
 
     # -- how many nodes train: job/capacity.py
-    limits_unknown: bool = True
-    """Whether ``unknown_share`` limits the number of training nodes."""
-    unknown_share: float = 0.025
-    """The largest share of the job that may be unknown. An encoder did as well as alone, and lost accuracy at 0.033."""
-    safe_share: float = 0.005
-    """Merges a hundredth of the job apart leave this share unknown, without harm. No node rests below it."""
-    first_factor: float = 0.4
-    """The limits on the nodes begin at this part of their values, because the model changes fastest at first."""
-    ramp_share: float = 0.1
-    """The limits, and the rate's factor, grow to their full values during this share of the job."""
-    max_overlap: float = 0.11
-    """The most that a delta's overlaps with all others may add up to.
+    adapter_steps: int = 300
+    """With a frozen base, more than two nodes train only if the job has this many steps for each.
 
-    A tenth of the steps is then redundant, which is the margin within which a result counts as "as good".
+    With up to 100 steps each, four of seven such jobs ended worse. With 250 or more and quick merges, none did.
     """
-    trend_steps: int = 7
-    """Longer steps make up for redundant ones. In measurements with a full trend, they did for this many unknown steps.
+    whole_steps: int = 600
+    """The same for a whole model. With 75 to 250 steps each, five of 13 such jobs ended worse on four nodes."""
+    many_merges: float = 80
+    """More than two nodes train only if the job then has time and money for this many merges.
 
-    It isn't a number of nodes, because stale weights cause a trend too: with a delay of 14 steps, LoRA ended worse.
+    Long jobs ended worse with about 45, on a slow link or a low budget. A job aims at 100.
     """
-    full_trend: float = 0.08
-    """From this trend on, all of ``trend_steps`` are allowed. A lower trend allows a part in proportion."""
-    slow_overlap: float = 0.4
-    """With slow merges, the most that a delta's overlaps with all others may add up to. It grows with the ramp.
-
-    It replaces the trend, which is then highest at first, when more nodes harm most. Good fine-tunes reached this
-    overlap; from scratch, 0.6 was far worse.
-    """
-    assumed_delay: float = 4.0
-    """The delay until merges were measured. It is that of a whole model on a good connection."""
     min_merges: float = 10
     """If two nodes would finish a job within fewer merges, one trains alone.
 
     With 6 to 8 merges, two ended as well as one machine does with 55 to 85 % of the steps, so they saved no time.
     """
     tolerance: float = 1.15
-    """A training node continues until there are too many by this factor: the delay varies, and grows with the nodes."""
+    """A training node continues until its merges are too slow by this factor, because their time varies."""
     unmerged_share: float = 0.1
     """A node waits if its unmerged steps, times the other training nodes, reach this share of the job.
 
     Steps stay unmerged for up to twice the delay, so that doesn't happen while the nodes are within their limit.
     """
     min_unmerged: float = 8
-    """No node waits with fewer unmerged steps than this, which is twice the assumed delay."""
+    """No node waits with fewer unmerged steps than this. A whole model has as many on a good connection."""
     trial_steps: int = 3
     """A node that the job doesn't need still trains this number of steps, because it may turn out to be the fastest."""
-    trial_spacing: float = 0.02
-    """The trials of such nodes are at least this share of the job apart.
+    trial_spacing: int = 120
+    """The trials of such nodes are this many steps of the job apart.
 
     A fresh optimizer makes little of their samples: five trials in 300 steps cost a whole causal model as much as
-    leaving out a tenth of the job. So in a short job, they are far enough apart to stay within the unknown share.
+    leaving out a tenth of the job.
     """
 
     # -- when they merge: algorithms/job_rhythm.py
     spaces_merges: bool = True
     """Whether merges may be up to a hundredth of the job apart. Otherwise they are as frequent as possible."""
-
-    def find_ramp(self, progress: float) -> float:
-        """Return the factor that tightens the limits on the number of training nodes early in a job.
-
-        It grows from ``first_factor`` to 1 while ``progress``, the trained share of the job, reaches ``ramp_share``.
-        """
-        return self.first_factor + (1 - self.first_factor) * min(progress / self.ramp_share, 1.0)
 
     def find_early_doubt(self, progress: float) -> float:
         """Return how much to distrust it that successive merges point the same way, which they do during any warm-up.
@@ -168,9 +143,6 @@ class JobRules:
 
 
 RULES: Final = JobRules()
-
-SAFE_NODES: Final = 2
-"""The number of nodes on which nearly every job of the benchmark was as good. On four, about a third were worse."""
 
 WITHOUT: Final[Mapping[str, JobRules]] = {
     "root_rate": JobRules(rate_exponent=0.0),
@@ -188,9 +160,8 @@ WITHOUT: Final[Mapping[str, JobRules]] = {
     "momentum_noise": JobRules(subtracts_momentum=False),
     "rounding_noise": JobRules(rounding_share=0.0),
     "smoothing": JobRules(new_weight=1.0, max_growth=math.inf),
-    "delay_limit": JobRules(limits_unknown=False),
-    "ramp": JobRules(first_factor=1.0),
-    "overlap_limit": JobRules(max_overlap=math.inf, slow_overlap=math.inf),
+    "length_limit": JobRules(adapter_steps=1, whole_steps=1),
+    "merge_limit": JobRules(many_merges=0),
     "tolerance": JobRules(tolerance=1.0),
     "waiting": JobRules(min_unmerged=math.inf),
     "few_merges": JobRules(min_merges=0),

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal
 
+from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.algorithms.global_batch import current_shares
 from gradientmail_core.compat.job_upgrade import upgrade_job
@@ -349,7 +350,6 @@ class Node(NodeBase[Learner]):
                 self._warnings.check_interval(self._host, run, message.latest, len(self.run_view.job_steps or ()))
                 if self._claims is not None:
                     self._warnings.report_cost(run, self.run_view, self._claims, message.latest)
-                    self._warnings.check_quality(self._host, self.run_view, message.latest)
                 self.kept.note_commit()
                 self._warnings.check_machines(self._host, message.latest)
 
@@ -524,6 +524,7 @@ class Node(NodeBase[Learner]):
             self.run_view,
             self._list_commits,
             lambda: pair.estimate_merge_seconds(will_measure=bool(self._base and self._base.parts_left)),
+            pair.find_affordable_interval(FORMATS[0]),
         )
         self.run_view.find_transfer_seconds = lambda: max(
             fragment.state.find_transfer_seconds() for fragment in self.fragments

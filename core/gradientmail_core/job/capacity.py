@@ -1,57 +1,41 @@
 """Decides how many nodes can train a job without harm to its model, and which ones train if there are more.
 
-A node trains each step without knowing the last ones of the others: ``delay`` steps of each. The model stays close to
-one machine's while these unknown steps are a small share of the job, and the nodes' deltas overlap little. So further
-nodes *rest*, and a node *waits* if its merges take far longer than that share allows. docs/job-rules.md has the
-formulas.
+A node trains each step without knowing the last ones of the others. The model stays as good as one machine's if each
+node has enough steps and merges to make up for that. So further nodes *rest*, and a node *waits* if its merges take far
+longer than expected. docs/job-rules.md has the rule.
 """
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.job_rules import RULES, JobRules
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 
 MIN_TRAINING: Final = 2
-"""Only merges of several nodes measure the delay, so no measurement makes the second node rest. It waits instead."""
+"""Two nodes share even a short job, unless it has too few merges. Nearly all of these end as well as on one."""
 QUICK_MERGE_SECONDS: Final = 3.0
 """With quicker merges, a job that has too few of them ends within a minute. It tries out a setup, so it is shared."""
 ASSUMED_STEP_SECONDS: Final = 1.0
 """The time of a step until a node has made one. Few steps of a fine-tune on a GPU are much quicker."""
-LATER_GROWTH: Final = 2.0
-"""The overlap falls to about half after a job's first third, so nodes that rest because of it may train again."""
 CLEARLY_FASTER: Final = 1.5
 """A node that is faster by this factor takes another one's place. Less isn't worth a start with a cold optimizer."""
 
 
-def count_carried_nodes(
-    steps: int, delay: float, progress: float = 1.0, measured: float = math.inf, rules: JobRules = RULES
-) -> float:
-    """Return how many nodes can train a job at once without harm to its model. The number may be a fraction.
-
-    It is the ``measured`` number, clipped to a range that grows with the job's length and shrinks with the delay.
+def count_steps_per_node(merge_steps: float, rules: JobRules = RULES, *, has_frozen_base: bool) -> float:
+    """Return how many steps a job needs for each of its nodes, so that more than two may train.
 
     Args:
-        steps: The length of the job.
-        delay: How many of each other node's latest steps a node's weights lack.
-        progress: The fraction of the job that is trained. The range is lower at the start.
-        measured: The number of nodes that the overlap of their updates allows.
+        merge_steps: The fewest steps of a node between two merges that link, processor and budget allow.
+        has_frozen_base: Whether most of the model isn't trained, as with LoRA.
     """
-    ramp = rules.find_ramp(progress)
-    lower, upper = (1 + ramp * share * steps / max(delay, 1.0) for share in (rules.safe_share, rules.unknown_share))
-    return min(max(measured, lower), upper if rules.limits_unknown else steps)
+    return max(rules.adapter_steps if has_frozen_base else rules.whole_steps, rules.many_merges * merge_steps)
 
 
-def count_paying_nodes(carried: float, rules: JobRules = RULES) -> int:
-    """Return how many machines are worth having, if ``carried`` nodes can train at once without harm to the model.
-
-    A second machine that would wait for most of the time isn't worth it.
-    """
-    return max(int(carried), MIN_TRAINING) if carried >= 1 + rules.unknown_share / rules.unmerged_share else 1
+def would_mostly_wait(steps: int, delay: float, rules: JobRules = RULES) -> bool:
+    """Return whether a second node would wait for merges for most of a job's time, so that it isn't worth having."""
+    return max(delay, 1.0) > rules.unmerged_share * steps
 
 
 def has_too_few_merges(seconds_alone: float, merge_seconds: float, rules: JobRules = RULES) -> bool:
@@ -109,6 +93,8 @@ class Capacity:
         others: The same for the other working nodes, including resting ones.
         merge_seconds: The least time between two merges that this node's connection and processor allow.
         least_step_seconds: Before any node has timed a step, the time that one is known to exceed.
+        affordable_seconds: The least time between two merges that the budget allows.
+        has_frozen_base: Whether most of the model isn't trained, as with LoRA.
     """
 
     steps: int
@@ -119,21 +105,14 @@ class Capacity:
     rules: JobRules = RULES
     merge_seconds: float = 0.0
     least_step_seconds: float = 0.0
+    affordable_seconds: float = 0.0
+    has_frozen_base: bool = False
 
     @property
     def progress(self) -> float:
         """The fraction of the job's steps that is known to be trained."""
         held_untrained = sum(min(holder.untrained, len(holder.steps)) for holder in (self.own, *self.others))
         return max(1 - (self.free + held_untrained) / max(self.steps, 1), 0.0)
-
-    @property
-    def delay(self) -> float:
-        """The staleness: how many of each other node's latest steps a node's weights lack.
-
-        Until merges have measured it, it is the most trained but unmerged steps of any node, or a default if higher.
-        """
-        unmerged = (len(holder.steps) - holder.untrained for holder in (self.own, *self.others))
-        return self.measures.delay or max(self.rules.assumed_delay, *unmerged)
 
     def find_trusted_trend(self) -> float | None:
         """Return the trend (how much successive merges point the same way), reduced for use in the learning rate.
@@ -143,7 +122,7 @@ class Capacity:
         """
         if (trend := self.measures.trend) is None:
             return None
-        doubt = min(max(self.rules.find_early_doubt(self.progress), self.delay - 1), 1.0)
+        doubt = min(max(self.rules.find_early_doubt(self.progress), self.measures.delay - 1), 1.0)
         return min(trend, max(trend - doubt * self.rules.ignored_trend, 0.0))
 
     @property
@@ -157,12 +136,16 @@ class Capacity:
         return min((holder.step_seconds for holder in (self.own, *self.training) if holder.step_seconds), default=0.0)
 
     @property
+    def _assumed_step_seconds(self) -> float:
+        return self.step_seconds or max(self.least_step_seconds, ASSUMED_STEP_SECONDS)
+
+    @property
     def is_for_one_node(self) -> bool:
         """Whether the job is too short for this node's merges, so that it can't train beside another one.
 
         The harm is done before any merge has measured the delay, so this goes by an estimate.
         """
-        seconds_alone = self.steps * (self.step_seconds or max(self.least_step_seconds, ASSUMED_STEP_SECONDS))
+        seconds_alone = self.steps * self._assumed_step_seconds
         tolerance = 1.0 if self.own.is_resting else self.rules.tolerance
         return has_too_few_merges(tolerance * seconds_alone, self.merge_seconds, self.rules)
 
@@ -171,17 +154,11 @@ class Capacity:
         """Whether this node ranks among the nodes that may train. If not, it should rest."""
         if self.is_for_one_node:
             return not any(is_ahead(other, self.own) for other in self.training)
-        carried = self._count_carried()
-        if self.own.is_resting:
-            rivals = self.others
-            places = max(carried, MIN_TRAINING)
-        else:  # the delay varies, so a node that trains continues until there are clearly too many
-            rivals = self.training
-            places = max(carried * self.rules.tolerance, MIN_TRAINING)
         if len(self.training) < MIN_TRAINING:
             return True
-        rank = 1 + sum(is_ahead(rival, self.own) for rival in rivals)
-        return rank <= places
+        if self.own.is_resting:
+            return sum(is_ahead(rival, self.own) for rival in self.others) < self.count_places()
+        return sum(is_ahead(rival, self.own) for rival in self.training) < self.count_places(self.rules.tolerance)
 
     @property
     def is_ending(self) -> bool:
@@ -208,15 +185,14 @@ class Capacity:
         ahead = (other for other in self.training if is_ahead(other, self.own))
         return has_too_many and any(len(other.steps) - other.prefetched >= limit for other in ahead)
 
-    def _count_carried(self) -> float:
-        """Return how many nodes can train at once now without harm to the model, by the last merges' statistics."""
-        agreement = Agreement(self.measures.trend or 0.0, self.measures.overlap or 0.0)
-        lag = round(2 * self.measures.delay - self.measures.interval)  # the delay is the mean of both
-        if lag >= self.rules.slow_lag:
-            measured = agreement.count_nodes_with_slow_merges(self.delay, self.progress, self.rules)
-        else:
-            measured = agreement.count_nodes(self.delay, self.rules)
-        return count_carried_nodes(self.steps, self.delay, self.progress, measured, self.rules)
+    def count_places(self, tolerance: float = 1.0) -> int:
+        """Return how many nodes the job is long enough for, if its merges may be too slow by ``tolerance``."""
+        estimated = max(self.merge_seconds, self.affordable_seconds) / self._assumed_step_seconds
+        # The delay is the mean of the interval and of the steps until a merge arrives. Only the latter are forced.
+        measured = 2 * self.measures.delay - self.measures.interval
+        merge_steps = max(estimated, measured) / tolerance
+        per_node = count_steps_per_node(merge_steps, self.rules, has_frozen_base=self.has_frozen_base)
+        return max(int(self.steps / per_node), MIN_TRAINING)
 
     def needs_trial(self, trained: int) -> bool:
         """Return whether this resting node should train a step now, to learn whether it is faster than the others.
@@ -230,16 +206,13 @@ class Capacity:
             return False
         rules = self.rules
         spare = self.find_spare_nodes() if trained < rules.trial_steps and self.measures.delay else ()
-        spacing = max(rules.trial_spacing, rules.trial_steps / (rules.unknown_share * self.steps))
-        return self.own.node in spare and self.progress >= rules.trial_spacing + spare.index(self.own.node) * spacing
+        return self.own.node in spare and self.progress * self.steps >= spare.index(self.own.node) * rules.trial_spacing
 
     def find_spare_nodes(self) -> tuple[str, ...]:
-        """Return the sorted names of the nodes with the lowest priority, which the job won't need even later on."""
+        """Return the sorted names of the nodes with the lowest priority, which the job doesn't need."""
         holders = [self.own, *self.others]
         ranked = sorted(holders, key=lambda holder: sum(is_ahead(other, holder) for other in holders))
-        is_past_warm_up = self.progress > 2 * self.rules.warm_up_share
-        measured_later = LATER_GROWTH * self._count_carried() if is_past_warm_up else math.inf
-        carried = count_carried_nodes(self.steps, self.delay, 1.0, measured_later, self.rules)
-        tolerated = min(sum(not holder.is_resting for holder in holders), int(self.rules.tolerance * carried))
-        needed = 1 if self.is_for_one_node else max(count_paying_nodes(carried, self.rules), tolerated)
+        tolerated = min(sum(not holder.is_resting for holder in holders), self.count_places(self.rules.tolerance))
+        is_for_one = self.is_for_one_node or would_mostly_wait(self.steps, self.measures.delay, self.rules)
+        needed = 1 if is_for_one else max(self.count_places(), tolerated)
         return tuple(sorted(holder.node for holder in ranked[needed:]))

@@ -66,6 +66,7 @@ class JobClaims:
         list_nodes: Callable[[], Awaitable[None]],
         start_task: Callable[[Coroutine[object, object, None]], "asyncio.Task[None]"],
     ) -> None:
+        self._has_frozen_base = run.has_frozen_base
         self._run_view = run_view
         self._host = run_view.host
         self._merges = merges
@@ -362,14 +363,19 @@ class JobClaims:
 
     def _describe_capacity(self, assignment: Assignment) -> Capacity:
         """Build the :class:`Capacity` for ``assignment``. The overdue steps of stalled nodes count as free."""
-        own = self.describe_own(assignment)
         others = self.others.find_working(assignment)
-        free = len(assignment.free) + len(self._find_overdue(assignment))
-        measures = self._merges.find_measures()
-        merge_seconds = self._merges.estimate_merge_seconds()
-        least_seconds = self.others.bound_step_seconds(others)
-        rules = self._host.rules
-        return Capacity(assignment.job.steps, free, measures, own, others, rules, merge_seconds, least_seconds)
+        return Capacity(
+            steps=assignment.job.steps,
+            free=len(assignment.free) + len(self._find_overdue(assignment)),
+            measures=self._merges.find_measures(),
+            own=self.describe_own(assignment),
+            others=others,
+            rules=self._host.rules,
+            merge_seconds=self._merges.estimate_merge_seconds(),
+            least_step_seconds=self.others.bound_step_seconds(others),
+            affordable_seconds=self._merges.affordable_seconds,
+            has_frozen_base=self._has_frozen_base,
+        )
 
     async def refresh(self, seconds: float) -> None:
         """Wait for any running claim, and read the newest assignment unless the last read is under ``seconds`` old."""

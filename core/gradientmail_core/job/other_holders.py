@@ -50,12 +50,15 @@ MayMerge = Callable[[StepSet], bool]
 class Merges(Protocol):
     """The interface through which a node's claims learn about the progress of the merges."""
 
+    affordable_seconds: float
+    """The least time between two merges that the budget allows."""
+
     def find_merged(self) -> StepSet:
         """Return the job's steps that every fragment of the model has merged."""
         ...
 
     def find_measures(self) -> JobMeasures:
-        """Return the statistics of the last merges, such as their delay and how much the nodes' updates overlap."""
+        """Return the statistics of the last merges, such as their delay."""
         ...
 
     def estimate_merge_seconds(self) -> float:

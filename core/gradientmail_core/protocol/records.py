@@ -262,15 +262,11 @@ class JobMeasures:
     * ``interval``: a node's steps from one merge to the next.
     * ``delay``: the mean of the interval and of the steps until a merge arrives.
     * ``trend``: how much more the merges continue each other than noise would, from -1 to 1.
-    * ``overlap``: the share of a delta's squared length that another node's delta has too.
-    * ``redundant``: the steps of all merges so far that only repeated what other nodes had learned.
     """
 
     interval: float = 0.0
     delay: float = 0.0
     trend: float | None = None
-    overlap: float | None = None
-    redundant: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -492,11 +488,9 @@ def _parse_measures(fields: Fields) -> JobMeasures:
     """Parse a commit's :class:`JobMeasures`, and clamp each number to its valid range."""
     interval, delay = (min(max(fields.number(name), 0.0), MAX_COUNT) for name in ("interval", "delay"))
     trend = fields.optional_number("trend")
-    overlap = min(max(fields.number("overlap"), 0.0), 1.0) if fields.has_value("overlap") else None
-    redundant = min(max(fields.number("redundant"), 0.0), MAX_COUNT) if "redundant" in fields else 0.0
     if trend is not None:
         trend = min(max(trend, -1.0), 1.0)
-    return JobMeasures(interval, delay, trend, overlap, redundant)
+    return JobMeasures(interval, delay, trend)
 
 
 def _check_run(fields: Fields, run: str) -> None:

@@ -31,7 +31,6 @@ from gradientmail_core.events import (
     NodeWaiting,
     ObjectIgnored,
     PayloadRestored,
-    QualityUnknown,
     RoundTakenOver,
     RunJoined,
     RunResumed,
@@ -255,7 +254,6 @@ class Reporter(Sink):
                 | WorkRepeated()
                 | JobStopped()
                 | EvaluationTakenOver()
-                | QualityUnknown()
             ):
                 return str(event)
             case ObjectIgnored(remedy=remedy) if remedy:

@@ -10,9 +10,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
-from gradientmail_core.job.capacity import count_carried_nodes
 from gradientmail_core.tensors.schema import Schema
 from gradientmail_core.tools.sim.node import ToyModel, TrainedStep, wait_until_done
 from gradientmail_core.tools.sim.store import NetworkConditions
@@ -81,8 +79,8 @@ def train_shared(rate, rules=RULES, nodes=NODES, latency=0.03, steps=STEPS, para
     return models[0], [one.scaling for model in models for one in model.steps if 0.3 < one.position / steps < 0.7]
 
 
-def test_at_a_low_rate_all_nodes_train_and_get_as_far_as_one_machine():
-    model, scalings = train_shared(LOW_RATE)
+def test_at_a_low_rate_four_nodes_get_as_far_as_one_machine():
+    model, scalings = train_shared(LOW_RATE, prefer="speed")
     assert 1 <= model.progress / train_alone(LOW_RATE).progress < 1.5
     assert median(one.choose_rate_factor() for one in scalings) == NODES
 
@@ -102,23 +100,14 @@ def test_switching_a_rule_off_changes_the_model(rule):
         "independent_sum": {"rate": HIGH_RATE},
         "overshoot": {"rate": HIGH_RATE},
         "rounding_noise": {"rate": 0.1, "delta_codec": "INT2"},
-        "ramp": {"steps": 160, "nodes": 4},
-        "overlap_limit": {"rate": HIGH_RATE, "steps": 400, "nodes": 6},
-        "tolerance": {"rate": 0.1, "steps": 240, "nodes": 6},
+        "merge_limit": {"steps": 1800, "latency": 3.0},
+        "tolerance": {"steps": 1800, "latency": 1.2},
         "waiting": {"latency": 3.0},
         "few_merges": {"nodes": 2, "parameters": 60e6},
         "merge_spacing": {"steps": 440, "nodes": 2},
     }.get(rule, {})
     job = {"rate": LOW_RATE, "steps": 40, "nodes": 3} | job
     assert train_shared(rules=WITHOUT[rule], **job)[0].loss != train_shared(**job)[0].loss
-
-
-def test_fewer_nodes_train_at_the_start_and_with_slow_merges():
-    assert [count_carried_nodes(2000, 1, progress, 0) for progress in (0, 0.1)] == pytest.approx([5, 11])
-    assert [Agreement(0.2, 0.11).count_nodes(delay, RULES) for delay in (1, 14)] == pytest.approx([9, 2.5])
-    assert [Agreement(0.0, 0.1).count_nodes_with_slow_merges(delay, 1.0, RULES) for delay in (2, 14)] == pytest.approx(
-        [5, 2.6]
-    )
 
 
 def test_page_names_each_rule():

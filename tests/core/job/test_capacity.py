@@ -8,11 +8,42 @@ from gradientmail_core.protocol.records import JobMeasures
 from gradientmail_core.protocol.step_sets import NO_STEPS
 
 HOLDERS = [Holder(name, "0", NO_STEPS, since=0) for name in "abcd"]
+FAST = JobMeasures(1.0, 1.0)
 
 
-@pytest.mark.parametrize(("trend", "overlap", "trains"), [(-0.05, 0.02, True), (0.0, 0.2, False), (0.1, 0.2, True)])
-def test_node_rests_if_deltas_overlap_and_longer_steps_do_not_help(trend, overlap, trains):
-    assert Capacity(300, 100, JobMeasures(1.0, 1.0, trend, overlap), HOLDERS[3], HOLDERS[:3]).has_place == trains
+def view_of_last(steps, measures=FAST, since=None, **options):
+    holders = [replace(holder, step_seconds=2.0) for holder in HOLDERS]
+    return Capacity(steps, steps - 10, measures, replace(holders[3], since=since), holders[:3], **options)
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_adapter", "places"),
+    [(40, True, 2), (899, True, 2), (900, True, 3), (1200, True, 4), (1799, False, 2), (2400, False, 4)],
+)
+def test_each_of_more_than_two_nodes_needs_its_share_of_steps(steps, is_adapter, places):
+    view = view_of_last(steps, has_frozen_base=is_adapter)
+    assert view.find_spare_nodes()[-1:] == (() if places == 4 else ("d",))
+    assert (view.count_places(), view.has_place) == (places, places == 4)
+
+
+@pytest.mark.parametrize(
+    ("options", "places"),
+    [
+        pytest.param({}, 8, id="quick merges"),
+        pytest.param({"merge_seconds": 20.0}, 3, id="a slow link"),
+        pytest.param({"affordable_seconds": 20.0}, 3, id="a low budget"),
+        pytest.param({"measures": JobMeasures(10.0, 10.0)}, 3, id="merges that are slower than estimated"),
+        pytest.param({"measures": JobMeasures(12.0, 6.5)}, 8, id="quick merges that the job spaces out"),
+    ],
+)
+def test_more_than_two_nodes_need_many_merges(options, places):
+    assert view_of_last(2400, has_frozen_base=True, **options).count_places() == places
+
+
+def test_training_node_bears_merges_that_are_a_little_too_slow_but_no_job_that_is_too_short():
+    slow = JobMeasures(8.0, 8.0)
+    assert [view_of_last(2400, slow, since).has_place for since in (None, 1)] == [False, True]
+    assert not view_of_last(2399, since=1).has_place
 
 
 @pytest.mark.parametrize(("free", "delay", "trusted"), [(290, 1.0, 0.1), (100, 1.0, 0.3), (100, 6.0, 0.1)])
@@ -26,15 +57,7 @@ def test_trials_of_a_short_job_are_far_apart():
         views = (Capacity(300, free, JobMeasures(12.0, 12.0), own, [*{*HOLDERS} - {own}]) for own in HOLDERS)
         return sum(view.needs_trial(0) for view in views)
 
-    assert [count_trials(free) for free in (300, 290, 180, 170)] == [0, 1, 1, 2]
-
-
-@pytest.mark.parametrize(
-    ("free", "trend", "overlap", "trains"),
-    [(790, 0.3, 0.1, False), (600, 0.3, 0.2, False), (600, -0.1, 0.1, True)],
-)
-def test_with_slow_merges_only_the_overlap_counts_and_most_at_first(free, trend, overlap, trains):
-    assert Capacity(800, free, JobMeasures(3.0, 2.5, trend, overlap), HOLDERS[3], HOLDERS[:3]).has_place == trains
+    assert [count_trials(free) for free in (290, 190, 170)] == [1, 1, 2]
 
 
 def view_beside_one(steps, merge_seconds, own_seconds=0.0, other_seconds=1.0, since=None):

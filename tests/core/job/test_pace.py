@@ -4,7 +4,6 @@ import pytest
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.events import NodeUnneeded, TooManyNodes
-from gradientmail_core.job.capacity import count_carried_nodes
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
@@ -111,10 +110,20 @@ async def test_nodes_count_each_other_between_their_claims(loop):
     assert {(step.scaling.stride, round(step.scaling.nodes, 3)) for _, step in cluster.trained[6:-6]} == {(2, 2.0)}
 
 
-def test_fewer_nodes_are_carried_early_with_slow_merges_and_by_the_measure():
-    assert count_carried_nodes(300, 1) >= 8 and count_carried_nodes(2000, 7) >= 8
-    assert count_carried_nodes(300, 1, progress=0) <= 4 and count_carried_nodes(300, 1, measured=4) == 4
-    assert count_carried_nodes(2000, 40) < 3 and count_carried_nodes(10_000, 1, measured=4) > 32
+@pytest.mark.parametrize(("is_adapter", "training"), [(True, 3), (False, 2)])
+async def test_length_and_kind_of_a_job_decide_how_many_train_and_each_node_says_so_once(loop, is_adapter, training):
+    cluster = Cluster(loop, 900)
+    models = {name: ToyModel() for name in "abcd"}
+    for model in models.values():
+        model.frozen_fingerprint = "0" * 64 if is_adapter else None
+    nodes = [cluster.start(name, model=model, min_nodes=4, rest_seconds=0.5) for name, model in models.items()]
+    await wait_until_done(nodes)
+
+    counts = sorted(map(cluster.count, models), reverse=True)
+    assert min(counts[:training]) > 0.9 * 900 / training and max(counts[training:]) <= 4
+    for node in nodes:
+        (verdict,) = (event for _, event in node.events if isinstance(event, TooManyNodes))
+        assert f"long enough for {training} of your 4 machines" in str(verdict)
 
 
 async def test_replacements_of_dead_nodes_are_not_spare(loop):
@@ -165,7 +174,7 @@ async def test_second_node_rests_and_says_so_if_the_job_has_few_merges(loop, lim
     assert {step.scaling.choose_rate_factor() for _, step in cluster.trained} == {1}
     for node in nodes:
         text = str(find_verdict(node)[1])
-        assert "only 1 of the 2 machines helps" in text and f"give back {resting}" in text
+        assert "long enough for 1 of your 2 machines" in text and f"give back {resting}" in text
 
 
 @pytest.mark.parametrize(("steps", "prefer"), [(400, "quality"), (120, "speed")])

@@ -14,7 +14,6 @@ from statistics import median_low
 import numpy as np
 
 from gradientmail_core.algorithms import job_rhythm
-from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.band_steps import StepArrays
 from gradientmail_core.algorithms.default_codec import find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
@@ -36,7 +35,7 @@ from gradientmail_core.diloco.ledger.collected_snapshots import AcceptedSnapshot
 from gradientmail_core.diloco.ledger.job_ledger import read_merged_steps
 from gradientmail_core.diloco.ledger.job_measures import (
     limit_continuation,
-    measure_agreement,
+    measure_trend,
     plan_step,
     update_measures,
 )
@@ -79,7 +78,7 @@ class AggregationResult:
         change: The encoded difference to the parameters before, if it is committed too.
         is_own_training: Whether the parameters are those that this node has trained to, perhaps rounded.
         encoded_state: The outer optimizer's state as it is stored, if it was rounded for that.
-        agreement: In a shared job, how much the deltas agree with each other and with earlier merges.
+        trend: In a shared job, how much the merge continues the earlier ones.
     """
 
     parameters: FlatArray
@@ -88,7 +87,7 @@ class AggregationResult:
     change: InMemoryFragment | None = None
     is_own_training: bool = False
     encoded_state: InMemoryFragment | None = None
-    agreement: Agreement | None = None
+    trend: float | None = None
 
 
 def merge_snapshots(
@@ -148,7 +147,7 @@ def merge_snapshots(
         add(parameters, outer_state.residual, exact)
     stepped = merged.delta  # the new parameters overwrite the merged delta
     encoded_state = None
-    agreement = None
+    trend = None
     if len(accepted) == 1 or (is_average and not run.scales_steps):
         subtract(exact, merged.delta, stepped)
         new_state = outer_state.arrays
@@ -162,7 +161,7 @@ def merge_snapshots(
             rules = limit_continuation(run.rules, accepted, progress, has_frozen_base=run.has_frozen_base)
             step = plan_step(settings.outer, layout, accepted, weights, squares, boost, rules)
             cosines = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, new_state[0], stepped))
-            agreement = measure_agreement(step, cosines, accepted, run.layouts)
+            trend = measure_trend(step, cosines, accepted, run.layouts)
         else:
             steps = median_low(snapshot.record.steps for snapshot in accepted)
             measured = _measure_merge(layout, accepted, weights, merged)
@@ -182,9 +181,9 @@ def merge_snapshots(
     # Round the result as the commit stores it.
     if change_codec is not None:
         changed = _encode_as_change(layout, change_codec, parameters, stepped, new_state, outer_state.remainder)
-        return changed and replace(changed, cosine=merged.cosine, agreement=agreement)
+        return changed and replace(changed, cosine=merged.cosine, trend=trend)
     result = quantize_result(settings, parameters, stepped, new_state, merged.cosine, full=has_buffers(layout))
-    result = replace(result, encoded_state=encoded_state, agreement=agreement)
+    result = replace(result, encoded_state=encoded_state, trend=trend)
     return result if all(map(is_finite, (result.parameters, *new_state))) else None
 
 
@@ -369,7 +368,7 @@ def make_round_record(
     least_seconds: float = 0.0,
     busy_seconds: float = 0.0,
     last_step: int | None = None,
-    agreement: Agreement | None = None,
+    trend: float | None = None,
 ) -> RoundRecord:
     """Build the record that commits the round after ``latest``, and choose the step at which the next round is due.
 
@@ -430,7 +429,7 @@ def make_round_record(
         )
         for snapshot, weight in zip(collected.accepted, weights, strict=True)
     )
-    measures = update_measures(latest.measures, collected.accepted, agreement, total_steps, run.rules)
+    measures = update_measures(latest.measures, collected.accepted, trend, run.rules)
     return RoundRecord(
         run=run.id,
         round=latest.next_round,

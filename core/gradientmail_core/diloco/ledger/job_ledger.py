@@ -181,6 +181,7 @@ class CommittedSteps:
     Args:
         get_commits: Returns each fragment's latest commit.
         estimate_merge_seconds: As in :class:`Merges`.
+        affordable_seconds: As in :class:`Merges`.
     """
 
     def __init__(
@@ -189,8 +190,10 @@ class CommittedSteps:
         run_view: RunView,
         get_commits: Callable[[], Sequence[LatestCommit]],
         estimate_merge_seconds: Callable[[], float],
+        affordable_seconds: float,
     ) -> None:
         self.estimate_merge_seconds = estimate_merge_seconds
+        self.affordable_seconds = affordable_seconds
         self._run = run
         self._run_view = run_view
         self._get_commits = get_commits

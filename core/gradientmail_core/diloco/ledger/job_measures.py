@@ -5,7 +5,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from statistics import fmean, median, median_high
 
-from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.job_rate import Scaling, compute_noise_cosine
 from gradientmail_core.algorithms.job_rules import JobRules
 from gradientmail_core.algorithms.job_step import JobStep
@@ -68,13 +67,13 @@ def count_nodes(steps: Sequence[int]) -> float:
     return sum(steps) ** 2 / sum(count**2 for count in steps) if any(steps) else 1.0
 
 
-def measure_agreement(
+def measure_trend(
     step: JobStep,
     cosines: Sequence[tuple[Piece, float]],
     accepted: Sequence[AcceptedSnapshot],
     layouts: Sequence[FragmentLayout],
-) -> Agreement | None:
-    """Return how much a merge agrees with earlier merges (the trend), and its deltas with each other (the overlap).
+) -> float | None:
+    """Return how much more a merge continues the earlier ones than pure noise would, from -1 to 1.
 
     Only matrices count, if the model has any. Nodes agree for long on the rows of unseen tokens. The result is None if
     this fragment has nothing that counts.
@@ -89,9 +88,7 @@ def measure_agreement(
         return None
     noise = fmean(_find_noise_cosine(snapshot.record, step) for snapshot in accepted)
     trend = median(cosine for _, cosine in cosines) - noise
-    gain = median(step.gains[piece] for piece, _ in cosines)
-    overlap = (step.deltas / gain - 1) / (step.deltas - 1)
-    return Agreement(min(max(trend, -1.0), 1.0), overlap)
+    return min(max(trend, -1.0), 1.0)
 
 
 def _find_noise_cosine(record: SnapshotRecord, step: JobStep) -> float:
@@ -111,19 +108,15 @@ def _find_noise_cosine(record: SnapshotRecord, step: JobStep) -> float:
 
 
 def update_measures(
-    usual: JobMeasures | None,
-    accepted: Sequence[AcceptedSnapshot],
-    agreement: Agreement | None,
-    job_steps: int,
-    rules: JobRules,
+    usual: JobMeasures | None, accepted: Sequence[AcceptedSnapshot], trend: float | None, rules: JobRules
 ) -> JobMeasures:
-    """Return a fragment's smoothed measurements of its merges (interval, delay, trend, overlap) after one more round.
+    """Return a fragment's smoothed measurements of its merges (interval, delay, trend) after one more round.
 
     Only rounds with several nodes are measured.
 
     Args:
         usual: The measurements so far. None for the first round, which isn't measured because it is due after one step.
-        job_steps: The number of steps in the job.
+        trend: This round's own, if it has one.
     """
     if usual is None or len(accepted) < 2:
         return usual or JobMeasures()
@@ -141,16 +134,9 @@ def update_measures(
         return round(smooth(before, limited, rules.new_weight) if before else measured, 2)
 
     usual = replace(usual, interval=update(usual.interval, interval), delay=update(usual.delay, delay))
-    if agreement is None:
+    if trend is None:
         return usual
-
-    trend = smooth(usual.trend or 0.0, agreement.trend, rules.new_weight)
-    overlap = smooth(usual.overlap or 0.0, agreement.overlap, rules.new_weight)
-    is_safe = (len(accepted) - 1) * usual.delay <= rules.safe_share * job_steps
-    steps = 0 if is_safe else sum(len(snapshot.record.job_steps or ()) for snapshot in accepted)
-    nodes = count_nodes([snapshot.record.steps for snapshot in accepted])
-    redundant = usual.redundant + steps * agreement.find_redundant_share(nodes)
-    return replace(usual, trend=round(trend, 4), overlap=round(overlap, 5), redundant=round(redundant, 2))
+    return replace(usual, trend=round(smooth(usual.trend or 0.0, trend, rules.new_weight), 4))
 
 
 def combine_measures(fragments: Iterable[JobMeasures | None]) -> JobMeasures:
@@ -161,9 +147,4 @@ def combine_measures(fragments: Iterable[JobMeasures | None]) -> JobMeasures:
     interval = median(measures.interval for measures in known)
     delay = median(measures.delay for measures in known)
     trends = [measures.trend for measures in known if measures.trend is not None]
-    trend = median(trends) if trends else None
-    overlaps = [measures.overlap for measures in known if measures.overlap is not None]
-    if not overlaps:
-        return JobMeasures(interval, delay, trend)
-    redundant = median(measures.redundant for measures in known if measures.overlap is not None)
-    return JobMeasures(interval, delay, trend, median(overlaps), redundant)
+    return JobMeasures(interval, delay, median(trends) if trends else None)

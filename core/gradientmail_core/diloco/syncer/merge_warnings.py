@@ -5,7 +5,6 @@ from statistics import median_low
 
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.job_rhythm import find_usual_interval
-from gradientmail_core.algorithms.job_rules import SAFE_NODES
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, RESERVE
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.diloco.aggregator.merge_weights import count_per_step, find_mixed_units
@@ -22,7 +21,6 @@ from gradientmail_core.events import (
     BudgetTooSmall,
     IdenticalData,
     MixedUnits,
-    QualityUnknown,
     RareMerges,
 )
 from gradientmail_core.job.claims import JobClaims
@@ -48,7 +46,6 @@ class MergeWarnings:
         self._has_reported_shortfall = False
         self._reported_alarms: set[object] = set()
         self._priced_nodes = 1  # the number of nodes in the last cost report
-        self._has_reported_quality = False
 
     def report_cost(self, run: Run, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
         """Emit an estimate of what the rest of a shared job will cost in traffic and dollars.
@@ -90,15 +87,6 @@ class MergeWarnings:
             total=done_steps + remaining_steps,
         )
         host.emit(traffic.predict_cost(done_steps / nodes, remaining_steps / nodes))
-
-    def check_quality(self, host: Host, view: RunView, latest: LatestCommit) -> None:
-        """Warn once if a job's commit has merged more nodes than are known to be safe for the model's quality."""
-        if self._has_reported_quality or latest.record is None:
-            return
-        # After a restart, a merge also has the last updates of the nodes that were stopped.
-        if latest.record.participant_count > SAFE_NODES and len(view.nodes.other_active_nodes()) >= SAFE_NODES:
-            self._has_reported_quality = True
-            host.emit(QualityUnknown(SAFE_NODES))
 
     def check_machines(self, host: Host, latest: LatestCommit) -> None:
         """Emit each new warning that a commit calls for: faulty machines, skipped steps, or an unchecked update."""

@@ -11,7 +11,6 @@ from typing import Annotated, Final, Literal
 from cyclopts import Parameter
 from rich.table import Table
 
-from gradientmail_core.algorithms.job_rules import SAFE_NODES
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.diloco.rounds.job_traffic import USUAL_RENT, advise_on_bill
@@ -177,7 +176,7 @@ def plan_run(
             Face Hub.
         config: Count the parameters of the model with this config.json.
         dtype: Precision in which the pretrained model was saved. With BF16, its upload is shorter.
-        lora: The trained parameters are new LoRA adapters, half of which are zeros. Their upload is shorter.
+        lora: The trained parameters are new LoRA adapters, which are quick to upload, and bear more machines.
         nodes: Number of machines.
         bandwidth: Bandwidth of each machine to the store.
         latency: Latency of a read from the store. By default 30 ms, and 120 ms with r2.
@@ -340,8 +339,8 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         f"{format_time(forecast.seconds)} on {nodes}. That includes {format_time(forecast.joining_seconds)} until all "
         f"have joined, and {format_time(forecast.leaving_seconds)} for the last merge and for leaving.",
         f"The model is merged {count_of(merges, 'time')}. {_describe_capacity(forecast)} So {nodes} machines are worth "
-        f"{_format_speed_up(forecast)}{slower_note}.",
-        _describe_range(forecast),
+        f"about {forecast.speed_up:.1f}{slower_note}.",
+        "The time is simulated.",
         f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
         f"It sends {format_bytes(forecast.bytes_up)} and receives {format_bytes(forecast.bytes_down)}. {provider_note}",
@@ -385,37 +384,16 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
     return lines
 
 
-def _has_range(forecast: Forecast) -> bool:
-    """Return whether the worst speed-up is below the best one, after rounding both to one decimal."""
-    return round(forecast.least_speed_up, 1) < round(forecast.speed_up, 1)
-
-
-def _format_speed_up(forecast: Forecast) -> str:
-    """Format the speed-up over one machine, as "about 1.8" or "1.5 to 1.8"."""
-    if _has_range(forecast):
-        return f"{forecast.least_speed_up:.1f} to {forecast.speed_up:.1f}"
-    return f"about {forecast.speed_up:.1f}"
-
-
-def _describe_range(forecast: Forecast) -> str:
-    """Say that the times are simulated, and how long the worst case takes if it is noticeably slower."""
-    if not _has_range(forecast):
-        return "The time is simulated."
-    return (
-        "Times and prices are simulated for the best case. If the run measures that machines only repeat each other's "
-        "work, as with large batches or a high learning rate, some rest. It then takes up to "
-        f"{format_time(forecast.seconds + forecast.resting_seconds)}, and resting machines still cost rent."
-    )
-
-
 def _describe_capacity(forecast: Forecast) -> str:
     """Say how many of the machines can train at once without making the model worse."""
     nodes = forecast.request.nodes
     paying = forecast.paying_nodes
     if paying == nodes:
-        return f"{'At best, all' if _has_range(forecast) else 'All'} machines can train at that pace."
-    text = f"Only {paying} of the {nodes} machines {'helps' if paying == 1 else 'help'}: "
-    return text + "the others mostly rest, because more would make the model worse."
+        return f"This job is long enough for all {nodes} machines."
+    return (
+        f"This job is long enough for {paying} of your {nodes} machines. "
+        "The others mostly rest, because they could make the model worse."
+    )
 
 
 def advise(forecast: Forecast, chosen: Rhythm, rent: float) -> list[str]:
@@ -441,10 +419,6 @@ def advise(forecast: Forecast, chosen: Rhythm, rent: float) -> list[str]:
         lines.append(
             f"Expect a higher loss: with this {cause}, the model is merged only every {chosen.interval:,} steps, "
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
-        )
-    if forecast.paying_nodes > SAFE_NODES:
-        lines.append(
-            f"On more than {SAFE_NODES} machines, several of our models ended worse. Check yours on held-out data."
         )
     bill_advice = advise_on_bill(
         request.prices,
@@ -523,7 +497,6 @@ def plan_to_json(forecast: Forecast, estimates: Sequence[Rhythm]) -> dict[str, o
         "evaluations": request.evaluations,
         "paying_nodes": forecast.paying_nodes,
         "worth": forecast.speed_up,
-        "least_worth": forecast.least_speed_up,
         "is_worth_it": forecast.is_worth_it,
         "store_dollars_per_node": forecast.store_dollars,
         "provider_dollars_per_node": forecast.provider_dollars,

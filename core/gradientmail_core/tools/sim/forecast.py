@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from gradientmail_core.algorithms import job_rhythm
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.job_rules import RULES
 from gradientmail_core.algorithms.merge_interval import count_busy_seconds
 from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
@@ -57,8 +56,6 @@ FITTING_STEPS: Final = 0.5
 
 Rounds take about twice their guessed time, so longer ones begin to miss steps. Simulated with 16 and 26 nodes.
 """
-JOB_PARTS = 50
-"""The nodes that train are counted separately for this many parts of the job."""
 MAX_TRAINING_NODES = 1000
 """Counting the nodes that train stops here, which keeps a plan quick."""
 MAX_CYCLE_SECONDS: Final = 30.0
@@ -138,8 +135,6 @@ class Forecast:
     replacement: Replacement
     replacements: float
     """How often each machine is replaced."""
-    resting_seconds: float = 0.0
-    """The time beyond ``seconds`` in the worst case: the machines' deltas overlap, and as many rest as rules allow."""
 
     @property
     def alone_seconds(self) -> float:
@@ -161,11 +156,6 @@ class Forecast:
     def speed_up(self) -> float:
         """How many times faster the shared training is than the same training on one machine."""
         return self.alone_seconds / self.seconds
-
-    @property
-    def least_speed_up(self) -> float:
-        """The speed-up over one machine in the worst case, in which as many machines rest as the rules allow."""
-        return self.alone_seconds / (self.seconds + self.resting_seconds)
 
     @property
     def is_worth_it(self) -> bool:
@@ -299,7 +289,6 @@ def forecast_job(request: PlanRequest) -> Forecast:
         quota_warning=later.advise_on_quota(0),
         replacement=replacement,
         replacements=replacements,
-        resting_seconds=max(replace(pace, carried=0.0).count_own_steps() - own_steps, 0.0) * request.step_seconds,
     )
 
 
@@ -406,15 +395,12 @@ class _Pace:
     Attributes:
         simulated_nodes: The number of nodes in the simulation.
         measured_interval: A node's steps between two merges in the simulation; 0 if it had too few merges.
-        carried: How many nodes the overlap of their deltas allows. Only a real run can measure that, so a plan tries
-            the best case, ``inf``, and the worst case, 0.
     """
 
     request: PlanRequest
     settings: DiLoCo
     simulated_nodes: int
     measured_interval: float
-    carried: float = math.inf
 
     def find_interval(self, nodes: int) -> float:
         """Estimate a node's steps between two merges if ``nodes`` nodes train; at least 1.
@@ -426,58 +412,44 @@ class _Pace:
         correction = self.measured_interval / simulated_load or 1.0
         return max(load * correction, 1.0)
 
-    def count_training(self, progress: float = 1.0) -> int:
-        """Return how many nodes train instead of resting, when the share ``progress`` of the job is done."""
+    def count_training(self) -> int:
+        """Return how many nodes train instead of resting, unless the job is for one node."""
         nodes = min(self.request.nodes, capacity.MIN_TRAINING)
-        max_nodes = min(self.request.nodes, MAX_TRAINING_NODES)
-        while nodes < max_nodes and nodes + 1 <= self._count_carried(nodes, progress):
-            if not self.carried and not self._can_all_train(nodes + 1, progress):
-                break
+        while nodes < min(self.request.nodes, MAX_TRAINING_NODES) and self._is_long_enough(nodes + 1):
             nodes += 1
         return nodes
 
     def count_paying(self) -> int:
         """Return how many machines are worth having: all that can train, or 1 if a second would rest or wait."""
         nodes = self.count_training()
-        is_second_busy = capacity.count_paying_nodes(self._count_carried(nodes, 1.0)) > 1
-        return nodes if is_second_busy and not self._is_for_one_node else 1
+        would_wait = capacity.would_mostly_wait(self.request.steps, self._find_delay(nodes))
+        return 1 if would_wait or self._is_for_one_node else nodes
+
+    @property
+    def _merge_seconds(self) -> float:
+        """The least time between two merges, as the job's nodes will estimate it."""
+        cost = MergeCost(self.settings, self.request.parameters, 2, FORMATS[0])
+        return cost.estimate_seconds(self.request.bandwidth, trains_on_cpu=self.request.trains_on_cpu)
 
     @property
     def _is_for_one_node(self) -> bool:
-        """Whether the job has too few merges for a second node, by the estimate that its nodes will make."""
-        request = self.request
-        cost = MergeCost(self.settings, request.parameters, 2, FORMATS[0])
-        merge_seconds = cost.estimate_seconds(request.bandwidth, trains_on_cpu=request.trains_on_cpu)
-        return capacity.has_too_few_merges(request.steps * request.step_seconds, merge_seconds)
+        """Whether the job has too few merges for a second node."""
+        return capacity.has_too_few_merges(self.request.steps * self.request.step_seconds, self._merge_seconds)
 
     def count_own_steps(self) -> float:
         """Return how many of the job's steps a node trains if it never rests, which determines the job's duration."""
         steps = self.request.steps
         if self._is_for_one_node:
             return steps
-        training_counts = (self.count_training((part + 0.5) / JOB_PARTS) for part in range(JOB_PARTS))
-        busy_counts = (
-            capacity.count_busy_nodes(steps, nodes, 2 * self._find_delay(nodes)) for nodes in training_counts
-        )
-        return sum(steps / JOB_PARTS / nodes for nodes in busy_counts)
+        nodes = self.count_training()
+        return steps / capacity.count_busy_nodes(steps, nodes, 2 * self._find_delay(nodes))
 
-    def _can_all_train(self, nodes: int, progress: float) -> bool:
-        """Return whether ``nodes`` nodes can all keep training when the share ``progress`` of the job is done.
-
-        This assumes the merge interval that the job wants, which may be longer than its link needs.
-        """
-        steps = self.request.steps
-        wanted = job_rhythm.find_wanted_interval(round(progress * steps), nodes, total=steps)
-        delay = (wanted + min(self._guess_intervals(nodes).shortest, wanted)) / 2
-        return nodes <= RULES.tolerance * capacity.count_carried_nodes(steps, delay, progress, self.carried)
-
-    def _count_carried(self, nodes: int, progress: float) -> float:
-        """Return how many nodes can train without harm to the model, if merges are as slow as with ``nodes`` nodes.
-
-        Args:
-            progress: The share of the job that is done.
-        """
-        return capacity.count_carried_nodes(self.request.steps, self._find_delay(nodes), progress, self.carried)
+    def _is_long_enough(self, nodes: int) -> bool:
+        """Return whether the job has enough steps and merges for ``nodes`` nodes, which are more than two."""
+        request = self.request
+        estimated = self._merge_seconds / request.step_seconds
+        merge_steps = max(estimated, self._guess_intervals(2).affordable, self._guess_intervals(nodes).shortest)
+        return nodes * capacity.count_steps_per_node(merge_steps, has_frozen_base=request.is_lora) <= request.steps
 
     def _find_delay(self, nodes: int) -> float:
         """Estimate how many of each other node's latest steps a node's weights lack, if ``nodes`` nodes train."""

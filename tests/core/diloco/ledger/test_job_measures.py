@@ -40,17 +40,15 @@ class Walk(ToyModel):
 
 
 @pytest.mark.parametrize(("common", "momentum"), [(0.0, 0.0), (0.0, 0.5), (0.3, 0.0)])
-async def test_noise_has_no_trend_and_its_common_part_is_redundant(loop, common, momentum):
+async def test_noise_has_no_trend_even_if_nodes_share_a_part_of_it(loop, common, momentum):
     cluster, commits = Cluster(loop, STEPS, DiLoCo(overlap_steps=None, compression=None, prefer="speed")), []
     nodes = [
         cluster.start(name, 4.0, model=Walk(common, momentum), min_nodes=4, on_commit=commits.append) for name in "abcd"
     ]
     await wait_until_done(nodes)
 
-    measures = [one.latest.measures for one in commits[len(commits) // 2 :] if one.latest.measures.overlap is not None]
+    measures = [one.latest.measures for one in commits[len(commits) // 2 :] if one.latest.measures.trend is not None]
     assert fmean(one.trend for one in measures) == pytest.approx(0, abs=0.02)
-    assert fmean(one.overlap for one in measures) == pytest.approx(common, abs=0.02)
-    assert measures[-1].redundant / STEPS == pytest.approx(1 - 1 / (1 + 3 * common), abs=0.05)
 
 
 class WalkInBf16(Walk):

@@ -141,10 +141,18 @@ def test_plan_says_when_two_machines_are_slower_than_one(capsys: pytest.CaptureF
     assert "which is slower than one" in output and "With --dtype BF16 or --lora, it is less" in output
 
 
-def test_plan_gives_a_range_if_only_the_run_can_know(capsys: pytest.CaptureFixture[str]) -> None:
-    options = "plan --parameters 1M --lora --nodes 4 --step-seconds 4 --steps 300 --store own"
-    assert run_command(options.split()) == 0
-    assert re.search(r"4 machines are worth (1\.9|2\.0) to (3\.[6-9]|4\.0)", capsys.readouterr().out)
+@pytest.mark.parametrize(
+    ("options", "text", "worth"),
+    [
+        ("--lora --steps 300", "2 of your 4", r"(1\.9|2\.0)"),
+        ("--lora --steps 1200", "all 4", r"(3\.9|4\.0)"),
+        ("--steps 1800", "3 of your 4", r"(2\.9|3\.0)"),
+    ],
+)
+def test_plan_says_for_how_many_machines_a_job_is_long_enough(options, text, worth, capsys) -> None:
+    assert run_command(f"plan --parameters 1M --nodes 4 --step-seconds 4 --store own {options}".split()) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert f"long enough for {text} machines" in output and re.search(f"are worth about {worth}", output)
 
 
 def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.CaptureFixture[str]) -> None:
@@ -152,7 +160,7 @@ def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.Cap
     assert run_command(options.split()) == 0
     output = capsys.readouterr().out
     worth = re.search(r"4 machines are worth about (\d\.\d)", output)
-    assert worth is not None and 1.2 < float(worth[1]) < 2 and "of the 4 machines help" in output
+    assert worth is not None and 1.2 < float(worth[1]) < 2 and "2 of your 4 machines" in output
 
 
 @pytest.mark.soak
