@@ -30,7 +30,7 @@ class Workload:
 WORKLOADS: Final[Mapping[str, Workload]] = {
     "lora-long": Workload("7B LoRA, 120 steps of 5 s", "lora", 32, 39_976_960, 120, 5.0),
     "lora-short": Workload("7B LoRA, 300 steps of 1 s", "lora", 32, 39_976_960, 300, 1.0),
-    "lora-longest": Workload("7B LoRA, 480 steps of 5 s", "lora", 32, 39_976_960, 480, 5.0),
+    "lora-longest": Workload("7B LoRA, 1,200 steps of 5 s", "lora", 32, 39_976_960, 1200, 5.0),
     "whole": Workload("Whole 125M model, 600 steps of 1 s", "whole", 12, 125_237_760, 600, 1.0),
 }
 FLEETS: Final[Mapping[str, tuple[float, ...]]] = {"two": (1.0, 1.0), "unequal": (1.0, 0.5), "four": (1.0,) * 4}

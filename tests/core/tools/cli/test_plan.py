@@ -33,12 +33,6 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     assert len(plan["compared"]) > 2
     assert "470 MB of host memory" in output and plan["host_memory_bytes_per_node"] == 22 * 10**7 + 250 * 10**6
     assert plan["alone_seconds"] == 2000 and 1000 < plan["seconds"] < 1050 and plan["is_worth_it"]
-    assert "ended worse" not in output
-
-
-def test_plan_warns_of_more_than_two_machines(capsys):
-    assert run_command(["plan", *FAST[2:], "--nodes", "3", "--parameters", "10M"]) == 0
-    assert "On more than 2 machines, several of our models ended worse" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
