@@ -17,7 +17,9 @@ from typing import TypeAlias
 
 from benchmarks.by_the_clock import rows as clock_rows
 from benchmarks.by_the_clock import tables as clock_tables
-from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, read_rows
+from benchmarks.finetune.grid import list_offers
+from benchmarks.finetune.offers import format_offers
+from benchmarks.finetune.rows import ABLATION_ROWS, OFFER_ROWS, ROWS, read_rows
 from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
 from benchmarks.peers.pretraining import rows as peer_rows
 from benchmarks.quality import rows as gossip_rows
@@ -143,6 +145,9 @@ def render(name: str) -> str:
     """Return the Markdown that belongs in the placeholder ``<!-- figures: name -->``, from the stored results."""
     if name in FINETUNE_TABLES:
         return FINETUNE_TABLES[name](read_rows(ABLATION_ROWS if name == "finetune_ablation" else ROWS))
+    if name == "finetune_offers":
+        alone = {trial: row for trial, row in read_rows(ROWS).items() if trial.method == "alone"}
+        return format_offers(list_offers(), alone | read_rows(OFFER_ROWS))
     if name == "by_the_clock":
         return clock_tables.format_report(clock_rows.read_rows()) + "\n"
     if name == "by_the_clock_summary":
