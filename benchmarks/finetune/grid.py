@@ -154,7 +154,7 @@ ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
     _make_cell("whole-diffusion", 4, steps=1000): ("merge_spacing",),
     _make_cell("whole-causal", 4, 0.1): ("token_rows", "ignored_trend"),
     _make_cell("whole-constant", 8): ("cooldown", "overshoot"),
-    _make_cell("whole-sgd", 4, 1, 600): ("length_limit",),
+    _make_cell("whole-dpo", 8, steps=800): ("length_limit",),
     _make_cell("whole-regression", 4, 3, 2400): ("merge_limit",),
     replace(_make_cell("encoder", 2, 10), rate=8e-4): ("waiting",),
     _make_cell("scratch-cnn", 2, 0.3, 1200): ("rate_warm_up",),

@@ -1,10 +1,13 @@
 """What only the Trainer does with ``split_work``. ``tests/split_work`` has what all plugins do."""
 
+import threading
+
 import pytest
 import torch
 from transformers import TrainerCallback
 
 from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import RoundCommitted
 from gradientmail_hf import GradientMailCallback
 from gradientmail_hf.internals import log_evaluate_and_save
 from tests.hf.nodes import llama, make_trainer
@@ -79,8 +82,17 @@ def test_grpo_keeps_its_groups(tmp_path, tokenizer):  # noqa: F811
 
 
 def test_batch_size_search_is_warned_about(tmp_path, caplog):
-    failures = {2: RuntimeError("CUDA out of memory.")}
-    trainer = make_trainer(tmp_path / "out", share(tmp_path), failures=failures, auto_find_batch_size=True, **EPOCHS)
+    merged = threading.Event()
+
+    class WaitForMerge(TrainerCallback):
+        """Without a merged step, the smaller batch would begin a new training."""
+
+        def on_step_begin(self, args, state, control, **_):
+            assert state.global_step < 2 or merged.wait(60)
+
+    shared = share(tmp_path, callbacks=[lambda event: isinstance(event, RoundCommitted) and merged.set()])
+    options = {"failures": {2: RuntimeError("CUDA out of memory.")}, "auto_find_batch_size": True}
+    trainer = make_trainer(tmp_path / "out", [shared, WaitForMerge()], **options, **EPOCHS)
     with pytest.raises(RunMismatch):
         trainer.train()
     assert "auto_find_batch_size doesn't work with split_work" in caplog.text
