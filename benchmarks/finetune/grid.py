@@ -156,6 +156,7 @@ ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
     _make_cell("whole-constant", 8): ("cooldown", "overshoot"),
     _make_cell("whole-dpo", 8, steps=800): ("length_limit",),
     _make_cell("whole-regression", 4, 3, 2400): ("merge_limit",),
+    _make_cell("whole-lora", 8, 3, 2700): ("merge_limit",),
     replace(_make_cell("encoder", 2, 10), rate=8e-4): ("waiting",),
     _make_cell("scratch-cnn", 2, 0.3, 1200): ("rate_warm_up",),
     _make_cell("short-lora-intents", 2, 1, 48): ("few_merges",),
