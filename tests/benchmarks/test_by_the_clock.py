@@ -78,7 +78,7 @@ def test_our_updates_are_dense_and_differ_between_steps():
     for step in range(3):
         job(step, range(BATCH)).backward()
         job.update()
-        weights.append(torch.nn.utils.parameters_to_vector(job.parameters()).detach())
+        weights.append(torch.nn.utils.parameters_to_vector(job.trained.values()).detach())
     updates = torch.stack(weights).diff(dim=0)
     assert updates.count_nonzero() > 0.99 * updates.numel()
     assert abs(torch.corrcoef(updates)[0, 1]) < 0.1
