@@ -114,9 +114,9 @@ class SleepingJob(Job):
         # The gradient of a tied embedding is complete only at the end of the backward pass.
         self._layers[0] += [parameter for name, parameter in model.named_parameters() if not name.startswith("layers")]
         if settings.model == "lora" and settings.method == "ours":
-            # It knows an adapter by its frozen base. This is the smallest one that counts; the peers send no base.
+            # GradientMail counts a model as LoRA only if most of it is frozen. No peer's time depends on a base.
             size = sum(parameter.numel() for parameter in model.parameters()) + 1
-            model.register_parameter("base", nn.Parameter(torch.zeros(size, dtype=torch.bfloat16), False))
+            model.register_parameter("base", nn.Parameter(torch.zeros(size, dtype=torch.bfloat16), requires_grad=False))
 
     def forward(self, step: int, samples: range) -> Tensor:
         self._gpu.begin_pass()
