@@ -36,10 +36,10 @@ def load(task: Task, folder: Path | None) -> Job:
     return Job(task, Game(), [{"points": point} for point in points[0]], [{"points": points[1]}], collate)
 
 
-def make_optimizer(game: Game, rate: float) -> torch.optim.Optimizer:
-    """Return one Adam that makes the same steps as one for each half would."""
-    judge: dict[str, Any] = {"params": game.judge.parameters(), "lr": JUDGE_RATE_FACTOR * rate}
-    return torch.optim.Adam([{"params": game.maker.parameters()}, judge], rate, betas=(0.5, 0.999))
+def make_optimizers(game: Game, rate: float) -> list[torch.optim.Optimizer]:
+    """Return an Adam for each half. They take turns."""
+    rates = {game.maker: rate, game.judge: JUDGE_RATE_FACTOR * rate}
+    return [torch.optim.Adam(half.parameters(), own_rate, betas=(0.5, 0.999)) for half, own_rate in rates.items()]
 
 
 def compute_loss(game: Game, batch: Batch) -> Tensor:

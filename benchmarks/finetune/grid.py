@@ -144,21 +144,14 @@ def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = 
 
 
 ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
-    _make_cell("whole-lora", 8): (
-        *("root_rate", "trend_rate", "short_momentum", "independent_sum", "continuation", "whitening"),
-        *("whitened_length", "rounding_noise", "smoothing", "tolerance"),
-    ),
-    _make_cell("whole-lora", 2): ("momentum_noise",),
-    _make_cell("whole-causal", 2, 0.1): ("momentum_noise",),
-    _make_cell("whole-encoder", 4, 1, 1250): ("whitened_length",),
-    _make_cell("whole-diffusion", 4, steps=1000): ("merge_spacing",),
-    _make_cell("whole-causal", 4, 0.1): ("token_rows", "ignored_trend"),
-    _make_cell("whole-constant", 8): ("cooldown", "overshoot"),
-    _make_cell("whole-dpo", 8, steps=800): ("length_limit",),
-    _make_cell("whole-regression", 4, 3, 2400): ("merge_limit",),
+    _make_cell("whole-sgd", 2, 1, 600): ("root_rate", "short_momentum", "pullback", "whitening", "continuation"),
+    _make_cell("whole-regression", 2, 1, 600): ("whitened_length", "lasting_sum"),
+    _make_cell("whole-causal", 2, 0.1): ("token_rows",),
+    _make_cell("whole-constant", 2): ("cooldown", "overshoot"),
+    _make_cell("scratch-cnn", 4, 0.3, 2400): ("warm_up", "first_steps", "independent_sum"),
+    _make_cell("scratch-gan", 2, 0.3, 1200): ("games",),
+    _make_cell("whole-lora", 8): ("length_limit",),
     _make_cell("whole-lora", 8, 3, 2700): ("merge_limit",),
-    replace(_make_cell("encoder", 2, 10), rate=8e-4): ("waiting",),
-    _make_cell("scratch-cnn", 2, 0.3, 1200): ("rate_warm_up",),
     _make_cell("short-lora-intents", 2, 1, 48): ("few_merges",),
     replace(_make_cell("encoder", 4, 1), method="unequal"): ("trials",),
 }

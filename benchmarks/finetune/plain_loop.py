@@ -7,6 +7,7 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.finetune import gan
 from benchmarks.finetune.job import Batch, Job
 from benchmarks.finetune.jobs import load_job, measure_distance
 from benchmarks.finetune.losses import compute_loss, evaluate
@@ -23,7 +24,8 @@ class PlainLoop:
         self._script = script
         self._job = job
         self._trained = job.trained
-        self.optimizer, _ = script.make_optimizer(job)
+        is_game = script.task.optimizer == "two adams"
+        self.optimizers = gan.make_optimizers(job.model, script.rate) if is_game else [script.make_optimizer(job)[0]]
         draw = random.Random(script.seed).sample
         count = len(job.samples)
         epochs = math.ceil(script.steps * script.task.batch / count)
@@ -38,15 +40,20 @@ class PlainLoop:
         return job.collate([job.samples[index] for index in self._order[number * size : (number + 1) * size]])
 
     def step(self, numbers: Sequence[int], done: float) -> float:
-        """Make one optimizer step on the mean loss of some batches, and return that loss.
+        """Let each optimizer in turn make a step on the mean loss of some batches, and return that loss.
 
         Args:
             numbers: The numbers of the batches.
             done: How many of the job's steps are done, which decides the learning rate.
         """
-        for group in self.optimizer.param_groups:
-            group["lr"] = group["initial_lr"] * self._script.compute_rate_factor(done)
-        self.optimizer.zero_grad()
+        losses = [self._update(optimizer, numbers, done) for optimizer in self.optimizers]
+        self._update_average(done + 1)
+        return losses[0]
+
+    def _update(self, optimizer: torch.optim.Optimizer, numbers: Sequence[int], done: float) -> float:
+        for group in optimizer.param_groups:
+            group["lr"] = group.setdefault("initial_lr", group["lr"]) * self._script.compute_rate_factor(done)
+        optimizer.zero_grad()
         total = 0.0
         for number in numbers:
             torch.default_generator.manual_seed(10**6 * self._script.seed + number)  # for noise and completions
@@ -54,8 +61,7 @@ class PlainLoop:
             total += loss.item()
         if self._script.task.clips:
             torch.nn.utils.clip_grad_norm_(self._trained, MAX_GRADIENT_NORM, foreach=True)
-        self.optimizer.step()
-        self._update_average(done + 1)
+        optimizer.step()
         return total
 
     def finish(self) -> None:

@@ -1,7 +1,7 @@
 """Records what a run could know about harm to its model, without changing its training.
 
 * ``training_loss``: by the batch's number, so one machine's row with the same seed has the same batches.
-* ``delta_cosine``, ``trend``, ``delay``: as the commits have them.
+* ``delta_cosine``, ``delay``: as the commits have them.
 * ``nodes``, ``rate_factor``: how the steps were scaled.
 """
 
@@ -65,5 +65,4 @@ class Signals:
         self.bits[record.round] = 8 * count_bytes(guess_delta_codec(AUTOMATIC, record.sections), 2**16) / 2**16
         if record.measures is not None and len(record.participants) > 1:
             step = len(record.job_steps or ())
-            measures = record.measures
-            self.add(step, delta_cosine=record.cosine, trend=measures.trend, delay=measures.delay or None)
+            self.add(step, delta_cosine=record.cosine, delay=record.measures.delay or None)

@@ -11,7 +11,6 @@ from prodigyopt import Prodigy  # type: ignore[import-untyped]
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
-from benchmarks.finetune import gan
 from benchmarks.finetune.job import IGNORED, Batch, Job, Sample
 from benchmarks.finetune.lion import Lion
 from benchmarks.finetune.tasks import Task
@@ -48,8 +47,6 @@ class Script:
             optimizer = torch.optim.AdamW(job.trained, self.rate, weight_decay=0.0, fused=True)
         elif self.task.optimizer == "sgd":
             optimizer = torch.optim.SGD(job.trained, self.rate, momentum=0.9, weight_decay=5e-4, fused=True)
-        elif self.task.optimizer == "two adams":
-            optimizer = gan.make_optimizer(job.model, self.rate)
         elif self.task.optimizer == "lion":
             optimizer = Lion(job.trained, self.rate)
         else:

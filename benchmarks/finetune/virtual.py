@@ -71,7 +71,7 @@ class TrainedModel(ToyModel):
         self.loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
         self._adapter = TorchModel(job.model)
         self._step = TrainedStep(0, 0, 0)
-        self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: [self.loop.optimizer]))
+        self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: self.loop.optimizers))
         self.schema = self._adapter.schema
         self.frozen_fingerprint = self._adapter.frozen_fingerprint
         self.signals = signals
@@ -98,7 +98,8 @@ class TrainedModel(ToyModel):
         return self._views[layout.fragment]
 
     def reset_optimizer(self) -> None:
-        self.loop.optimizer.state.clear()
+        for optimizer in self.loop.optimizers:
+            optimizer.state.clear()
 
     def follow_job(self, step: TrainedStep) -> None:
         """Note how far the job is, which decides the next step's learning rate, and how that step is scaled."""

@@ -231,7 +231,8 @@ def write_format_4():
 def write_format_5():
     steps = StepSet.between(0, 4)
     yield from _list_old_assignments("8ec43ce")
-    commit = replace(ROUND, job_steps=steps, measures=records.JobMeasures(1.0, 1.0, 0.1))
+    commit = replace(ROUND, job_steps=steps, measures=records.JobMeasures(1.0, 1.0))
+    yield "commit.measures.trend"  # until format 12
     yield from list_fields("commit", json.loads(commit.encode()))
     yield f"commit has format {json.loads(commit.encode())['format']}"
     yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=5).encode())
@@ -283,8 +284,11 @@ def write_format_9():
 
 def write_format_10():
     yield from ("fence.fence_10", "assignment has format 10")
-    yield from (line for line in write_format_6() if line.endswith(SINCE_FORMAT_10))
-    yield from ("commit.measures.overlap", "commit.measures.redundant")  # until format 12
+    # Only formats 10 to 12 have these.
+    yield from (
+        line.replace(SINCE_FORMAT_13, ".momentum") for line in write_format_6() if line.endswith(SINCE_FORMAT_13)
+    )
+    yield from ("commit.measures.overlap", "commit.measures.redundant")
     yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=10).encode())
 
 
@@ -300,7 +304,7 @@ def write_format_11():
     yield from list_fields("full", json.loads(encode_copy_record(RUN, ROUND.sections[0])))
     files = ModelFiles({name: {} for name in FILE_NAMES})
     yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
-    yield from (f"snapshot.{name}" for name in json.loads(replace(SNAPSHOT, unmoved=0.5).encode()))
+    yield from (f"snapshot.{name}" for name in (*json.loads(SNAPSHOT.encode()), "unmoved"))  # the last until format 12
     yield f"held out {describe_held_out([{'text': 'some words', 'score': 0.5}], is_exact=False)}"
     yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=11).encode())
 
@@ -328,6 +332,7 @@ def write_format_13():
     yield from ("fence.fence_13", f"assignment has format {NEWEST_FORMAT}")
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
     yield f"key {training_records.STOPPED}"
+    yield from (line for line in (*write_format_5(), *write_format_6()) if line.endswith(SINCE_FORMAT_13))
     command = training_records.Command(paths={"OPTION": training_records.Content()})
     identity = training_records.Identity(evidence=training_records.Evidence(command, data=training_records.Data()))
     record = training_records.TrainingRecord(
@@ -374,11 +379,11 @@ WRITERS = {
     13: write_format_13,
 }
 LINK_FIELDS = "assignment.holders[].slow_speed", "assignment.holders[].transfer_seconds"
-SINCE_FORMAT_10 = "rate.momentum"
+SINCE_FORMAT_13 = ".is_game"
 
 
 def list_stored_fields(number):
-    return sorted({line for line in WRITERS[number]() if number >= 10 or not line.endswith(SINCE_FORMAT_10)})
+    return sorted({line for line in WRITERS[number]() if number >= 13 or not line.endswith(SINCE_FORMAT_13)})
 
 
 def list_path(number):

@@ -4,10 +4,8 @@ What the nodes have learned independently is added, and what they have in common
 has already corrected a common error, so a sum would overshoot. The common part is added too where it continues the
 earlier merges. All this is divided by the root of the nodes, by which they have raised their own rates.
 
-Matrices are whitened, which makes up for what the nodes lose by not knowing each other's last steps. Two
-nodes lose less, so up to half of their step stays as it is where it continues the earlier merges.
-
-Early in a job, ``limit_continuation`` in ``diloco/ledger/job_measures.py`` weakens both uses of the earlier merges.
+Matrices are whitened, which makes up for what the nodes lose by not knowing each other's last steps. Where a delta
+continues the earlier merges, its strongest directions don't overshoot, so a part of it is added up as it is.
 """
 
 import math
@@ -18,7 +16,7 @@ import numpy as np
 
 from gradientmail_core.algorithms.band_steps import Shares, StepArrays, step_bands
 from gradientmail_core.algorithms.job_rules import RULES, JobRules
-from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, TASK_ELEMENTS, Isotropic
+from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, OVERSHOOT_COSINE, TASK_ELEMENTS, Isotropic
 from gradientmail_core.algorithms.whitening import MIN_SQUARES, Band, BandSums, group_bands, measure_group
 from gradientmail_core.tensors.kernels import for_each
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
@@ -38,6 +36,7 @@ class JobStep:
         deltas: The number of merged deltas.
         nodes: The effective number of nodes, which is below ``deltas`` if some have trained fewer steps.
         boost: 1 for the full step, down to 0 for only averaging, as at the end of a job.
+        warm_up: From 0 to 1, the weight of the parts that continue the earlier merges.
         rules: The tuned constants.
     """
 
@@ -47,17 +46,12 @@ class JobStep:
     deltas: int
     nodes: float
     boost: float = 1.0
+    warm_up: float = 1.0
     rules: JobRules = RULES
 
-    def apply(self, arrays: StepArrays) -> list[tuple[Piece, float]]:
-        """Write the new parameters and outer momentum to ``arrays``.
-
-        Returns:
-            For each band (a part of a tensor), its piece and the cosine between its delta and the earlier deltas.
-            Bands in which either is zero or not finite are left out. The order is arbitrary.
-        """
+    def apply(self, arrays: StepArrays) -> None:
+        """Write the new parameters and outer momentum to ``arrays``."""
         groups = group_bands(self.layout)
-        cosines = list[tuple[Piece, float]]()
 
         def step_group(index: int) -> None:
             group = groups[index]
@@ -67,14 +61,8 @@ class JobStep:
                     roots[:] = np.eye(roots.shape[1])
                     sums = [band_sums._replace(whitened_product=band_sums.squares) for band_sums in sums]
                 step_bands(group, arrays, roots, list(map(self._choose_shares, group.bands, sums)))
-            for band, band_sums in zip(group.bands, sums, strict=True):
-                cosine = _find_cosine(band_sums)
-                if cosine is not None:
-                    # The earlier deltas were whitened, which turned them. The division makes up for that.
-                    cosines.append((band.piece, cosine / max(band_sums.whitened_cosine, self.rules.min_kept_cosine)))
 
         for_each(len(groups), step_group, len(groups) if arrays.delta.size <= TASK_ELEMENTS else 1)
-        return cosines
 
     def _choose_shares(self, band: Band, sums: BandSums) -> Shares:
         """Return the weights of the whitened delta, the plain delta and the momentum in one band's step.
@@ -87,23 +75,22 @@ class JobStep:
         scale = self.outer.lr / DEFAULT_OUTER.lr
 
         # If the delta undoes the earlier ones, the last step was too long. Without trust, the step only averages.
-        trust = self.boost * min(max(1.0 + (cosine or 0.0) / rules.overshoot_cosine, 0.0), 1.0)
+        trust = self.boost * min(max(1.0 + cosine / rules.overshoot_cosine, 0.0), 1.0)
         average_length = max(gain / self.nodes, 1.0)  # a delta of few steps mustn't shorten one of many
 
-        # A: add up what the nodes have learned independently (L), and leave a share (P) unwhitened.
+        # A: add up what the nodes have learned independently (L), and a share (P) of all that they have learned.
+        sum_length = self.deltas / math.sqrt(self.nodes)
         length = max(gain / math.sqrt(self.nodes), 1.0) if rules.adds_independent else average_length
-        lasting = min(max((cosine or 0.0) / rules.lasting_cosine, 0.0), 1.0)
-        unwhitened = lasting * rules.unwhitened_share * max(rules.fully_whitened_nodes - self.nodes, 0.0)
-        plain = trust * scale * unwhitened * length + (1 - trust) * average_length
+        lasting = self.warm_up * min(max(cosine / OVERSHOOT_COSINE, 0.0), 1.0) if rules.adds_lasting else 0.0
+        unwhitened = lasting / self.nodes
+        plain = trust * scale * unwhitened * sum_length + (1 - trust) * average_length
         white = (1 - unwhitened) * length / max(sums.whitened_cosine, rules.min_kept_cosine)
 
         # C: add the nodes' common part where it continues the earlier merges.
         continued = 0.0
-        is_exempt = rules.exempts_token_rows and _has_token_rows(band.piece)
-        if cosine is not None and cosine > 0 and not is_exempt:
-            missing = self.deltas / math.sqrt(self.nodes) - length  # up to the sum of all deltas
-            common = rules.continued_gain * (1 - gain / self.deltas) * math.sqrt(self.nodes)
-            continued = min(common, missing / cosine**2) * sums.earlier_product / sums.earlier_squares
+        if cosine > 0 and not (rules.exempts_token_rows and _has_token_rows(band.piece)):
+            common = self.warm_up * rules.continued_gain * (1 - gain / self.deltas) * math.sqrt(self.nodes)
+            continued = min(common, (sum_length - length) / cosine**2) * sums.earlier_product / sums.earlier_squares
 
         return Shares(
             white=trust * scale * white,
@@ -123,8 +110,8 @@ def _has_token_rows(piece: Piece) -> bool:
     return piece.role in ("embedding", "head")
 
 
-def _find_cosine(sums: BandSums) -> float | None:
-    """Return the cosine between a band's delta and the earlier deltas; None if either is about zero or not finite."""
+def _find_cosine(sums: BandSums) -> float:
+    """Return the cosine between a band's delta and the earlier deltas; 0 if either is about zero or not finite."""
     if not all(MIN_SQUARES <= squares < math.inf for squares in (sums.earlier_squares, sums.squares)):
-        return None
+        return 0.0
     return sums.earlier_product / math.sqrt(sums.earlier_squares * sums.squares)

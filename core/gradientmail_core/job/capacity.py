@@ -5,6 +5,7 @@ node has enough steps and merges to make up for that. So further nodes *rest*, a
 longer than expected. docs/job-rules.md has the rule.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -33,9 +34,14 @@ def count_steps_per_node(merge_steps: float, rules: JobRules = RULES, *, has_fro
     return max(rules.adapter_steps if has_frozen_base else rules.whole_steps, rules.many_merges * merge_steps)
 
 
+def count_first_steps(rules: JobRules = RULES, *, has_frozen_base: bool) -> int:
+    """Return how many steps at the start of a job are trained by two nodes at most."""
+    return 0 if has_frozen_base else rules.first_steps
+
+
 def would_mostly_wait(steps: int, delay: float, rules: JobRules = RULES) -> bool:
     """Return whether a second node would wait for merges for most of a job's time, so that it isn't worth having."""
-    return max(delay, 1.0) > rules.unmerged_share * steps
+    return rules.min_merges * max(delay, 1.0) > steps
 
 
 def has_too_few_merges(seconds_alone: float, merge_seconds: float, rules: JobRules = RULES) -> bool:
@@ -55,7 +61,7 @@ def compute_unmerged_limit(steps: int, others: int, rules: JobRules = RULES) -> 
         steps: The length of the job.
         others: How many other nodes train.
     """
-    return max(rules.unmerged_share * steps / max(others, 1), rules.min_unmerged)
+    return max(steps / max(rules.min_merges * max(others, 1), 1), rules.min_unmerged)
 
 
 def count_busy_nodes(steps: int, nodes: int, unmerged: float, rules: JobRules = RULES) -> float:
@@ -114,16 +120,10 @@ class Capacity:
         held_untrained = sum(min(holder.untrained, len(holder.steps)) for holder in (self.own, *self.others))
         return max(1 - (self.free + held_untrained) / max(self.steps, 1), 0.0)
 
-    def find_trusted_trend(self) -> float | None:
-        """Return the trend (how much successive merges point the same way), reduced for use in the learning rate.
-
-        Warm-up and stale weights cause a positive trend even if the rate is too high, so that part is subtracted. None
-        until the trend is measured.
-        """
-        if (trend := self.measures.trend) is None:
-            return None
-        doubt = min(max(self.rules.find_early_doubt(self.progress), self.measures.delay - 1), 1.0)
-        return min(trend, max(trend - doubt * self.rules.ignored_trend, 0.0))
+    @property
+    def is_game(self) -> bool:
+        """Whether the script's optimizers follow different losses, as those of a GAN do."""
+        return self.rules.knows_games and self.measures.is_game
 
     @property
     def training(self) -> list[Holder]:
@@ -156,9 +156,10 @@ class Capacity:
             return not any(is_ahead(other, self.own) for other in self.training)
         if len(self.training) < MIN_TRAINING:
             return True
-        if self.own.is_resting:
-            return sum(is_ahead(rival, self.own) for rival in self.others) < self.count_places()
-        return sum(is_ahead(rival, self.own) for rival in self.training) < self.count_places(self.rules.tolerance)
+        rivals = self.others if self.own.is_resting else self.training
+        places = self.count_places(1.0 if self.own.is_resting else self.rules.tolerance)
+        is_beginning = self.progress * self.steps < count_first_steps(self.rules, has_frozen_base=self.has_frozen_base)
+        return sum(is_ahead(rival, self.own) for rival in rivals) < (MIN_TRAINING if is_beginning else places)
 
     @property
     def is_ending(self) -> bool:
@@ -187,6 +188,8 @@ class Capacity:
 
     def count_places(self, tolerance: float = 1.0) -> int:
         """Return how many nodes the job is long enough for, if its merges may be too slow by ``tolerance``."""
+        if self.is_game:  # its whole speed-up is in the learning rate, and more than twice the rate isn't safe
+            return MIN_TRAINING
         estimated = max(self.merge_seconds, self.affordable_seconds) / self._assumed_step_seconds
         # The delay is the mean of the interval and of the steps until a merge arrives. Only the latter are forced.
         measured = 2 * self.measures.delay - self.measures.interval
@@ -194,19 +197,16 @@ class Capacity:
         per_node = count_steps_per_node(merge_steps, self.rules, has_frozen_base=self.has_frozen_base)
         return max(int(self.steps / per_node), MIN_TRAINING)
 
-    def needs_trial(self, trained: int) -> bool:
-        """Return whether this resting node should train a step now, to learn whether it is faster than the others.
+    def find_trial_step(self) -> float:
+        """Return the job's step from which this node times its own steps, because it may be faster than the others.
 
-        Spare nodes make a few such steps, one node after the other.
-
-        Args:
-            trained: How many steps this node has trained so far.
+        It is infinite unless the node is spare. A fresh optimizer makes little of its samples, so the trials of spare
+        nodes are as many steps apart as one node would need.
         """
-        if self.is_for_one_node:  # even a few steps harm such a short job
-            return False
-        rules = self.rules
-        spare = self.find_spare_nodes() if trained < rules.trial_steps and self.measures.delay else ()
-        return self.own.node in spare and self.progress * self.steps >= spare.index(self.own.node) * rules.trial_spacing
+        if self.is_for_one_node or not self.rules.tries_spares:  # even a few steps harm such a short job
+            return math.inf
+        spare = self.find_spare_nodes() if self.measures.delay else ()
+        return spare.index(self.own.node) * self.rules.adapter_steps if self.own.node in spare else math.inf
 
     def find_spare_nodes(self) -> tuple[str, ...]:
         """Return the sorted names of the nodes with the lowest priority, which the job doesn't need."""

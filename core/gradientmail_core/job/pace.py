@@ -93,10 +93,10 @@ class JobPace:
             if not claims.is_resting:
                 return False
             if not claims.is_patient:
-                return not capacity.is_ending and capacity.needs_trial(0)
+                return not capacity.is_ending and self._needs_trial(capacity)
         if capacity.is_ending:
             return True
-        is_needed = not claims.is_resting or upcoming > 1 or capacity.needs_trial(claims.trained)
+        is_needed = not claims.is_resting or upcoming > 1 or self._needs_trial(capacity)
         if not is_needed:  # unless the job has passed the epoch's end
             is_needed = capacity.steps - claims.estimate_remaining().steps >= epoch_end
         return is_needed and not capacity.must_wait
@@ -117,9 +117,13 @@ class JobPace:
         if self.claims.may_rest:  # nodes that wait for a part of the time count for less
             unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
             nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged, rules))
-        warms_up = rules.warms_up_rate and not self._run.has_frozen_base  # an adapter begins at zero, and has far to go
-        warm_up = min(capacity.progress / rules.ramp_share, 1.0) if warms_up else 1.0
-        return Scaling(stride, nodes, capacity.find_trusted_trend(), warm_up=warm_up).with_rules(rules)
+        warm_up = rules.find_warm_up(capacity.progress, has_frozen_base=self._run.has_frozen_base)
+        exponent = 1.0 if capacity.is_game else warm_up / 2
+        return Scaling(stride, nodes, exponent if rules.raises_rate else 0.0, rules.max_stride)
+
+    def _needs_trial(self, capacity: Capacity) -> bool:
+        """Return whether this resting node should train a step now, because its speed isn't known yet."""
+        return self.claims.times.is_warming_up and capacity.progress * capacity.steps >= capacity.find_trial_step()
 
     def _choose_read_interval(self, capacity: Capacity) -> float:
         """Return the seconds between a resting node's reads of the assignment, from the speed of the training nodes."""
@@ -161,7 +165,8 @@ class JobPace:
         if capacity.is_for_one_node:  # such a job has no trial steps
             is_known = capacity.step_seconds > 0
         else:
-            is_known = capacity.measures.delay > 0 and self.claims.trained >= capacity.rules.trial_steps
+            awaits_trial = self.claims.times.is_warming_up and capacity.find_trial_step() < capacity.steps
+            is_known = capacity.measures.delay > 0 and not awaits_trial
         if not (self.claims.is_resting and is_known and self._host.node in capacity.find_spare_nodes()):
             self._unneeded_at = None
         elif self._unneeded_at is None:

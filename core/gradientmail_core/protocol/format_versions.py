@@ -31,7 +31,8 @@ Every new run has the newest format.
   deltas and changes, without a secret; ``slow_speed`` and ``transfer_seconds`` in assignments.
 * 13: ``start`` and ``is_removed`` in trainings, ``job/stopped``, and claims of ``job/once/`` for each training; the
   orders ``founder``, ``trial-step``, ``one-machine``, ``edition`` and ``buffers``; ``job/state/buffers``; reductions
-  in reports. The measures no longer have ``overlap`` and ``redundant``.
+  in reports; ``is_game`` in rates and measures. The measures no longer have ``overlap``, ``redundant`` and ``trend``,
+  rates no ``momentum``, and snapshots no ``unmoved``.
 """
 
 import re

@@ -255,18 +255,18 @@ class Manifest:
 
 @dataclass(frozen=True, slots=True)
 class JobMeasures:
-    """Statistics of a fragment's recent merges in a shared job, which set the learning rate and how many nodes train.
+    """Statistics of a fragment's recent merges in a shared job, which decide how many nodes train.
 
-    They come from merges of several nodes, and are 0 or None until there have been such merges.
+    The numbers come from merges of several nodes, and are 0 until there have been such merges.
 
     * ``interval``: a node's steps from one merge to the next.
     * ``delay``: the mean of the interval and of the steps until a merge arrives.
-    * ``trend``: how much more the merges continue each other than noise would, from -1 to 1.
+    * ``is_game``: whether a node has reported that its optimizers follow different losses.
     """
 
     interval: float = 0.0
     delay: float = 0.0
-    trend: float | None = None
+    is_game: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -382,7 +382,6 @@ class SnapshotRecord:
     * ``job_steps``: only with a shared job: which of its steps these are.
     * ``rate``: only with a shared job, if known: the learning rate of these steps.
     * ``skipped_steps``: only with a shared job: all that this process has undone because they give NaN, if any.
-    * ``unmoved``: only with a shared job in bf16 or fp16: the share of the weights whose steps were rounded away.
     * ``commits_since_join``: commits of the fragment that the node has aligned with since it joined the run.
     * ``early``: taken before its due step, because the round was about to close without it.
     * ``final``: taken because the node is leaving, and waits for the merge.
@@ -418,7 +417,6 @@ class SnapshotRecord:
     job_steps: StepSet | None = None
     format: int = FORMAT
     rate: Rate | None = None
-    unmoved: float | None = None
     skipped_steps: StepSet | None = None
 
     @property
@@ -467,7 +465,7 @@ def _encode_record(record: RoundRecord | SnapshotRecord) -> bytes:
     steps of a job, and otherwise the record's own, which is 1.
     """
     fields = {name: getattr(record, name) for name in record.__slots__}
-    omitted_if_none = ("checks", "rate", "unmoved", "skipped_steps")
+    omitted_if_none = ("checks", "rate", "skipped_steps")
     fields = {name: value for name, value in fields.items() if value is not None or name not in omitted_if_none}
 
     if fields.get("measures") is not None:
@@ -487,10 +485,7 @@ def _parse_job_steps(fields: Fields) -> StepSet | None:
 def _parse_measures(fields: Fields) -> JobMeasures:
     """Parse a commit's :class:`JobMeasures`, and clamp each number to its valid range."""
     interval, delay = (min(max(fields.number(name), 0.0), MAX_COUNT) for name in ("interval", "delay"))
-    trend = fields.optional_number("trend")
-    if trend is not None:
-        trend = min(max(trend, -1.0), 1.0)
-    return JobMeasures(interval, delay, trend)
+    return JobMeasures(interval, delay, "is_game" in fields and fields.flag("is_game"))
 
 
 def _check_run(fields: Fields, run: str) -> None:
@@ -818,7 +813,6 @@ def parse_snapshot(text: str, run: str) -> SnapshotRecord | Rejected:
             commits_since_join=fields.count("commits_since_join"),
             rate=parse_rate(fields),
             skipped_steps=parse_skipped(fields) or None,
-            unmoved=min(max(fields.number("unmoved"), 0.0), 1.0) if "unmoved" in fields else None,
             run_step=fields.count("run_step"),
             lag_steps=fields.count("lag_steps"),
             loss=fields.optional_number("loss"),

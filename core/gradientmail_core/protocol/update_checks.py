@@ -29,12 +29,12 @@ class Rate:
 
     Attributes:
         is_adaptive: True for an optimizer like Adam, whose step moves each weight by about ``value`` at most.
-        momentum: The optimizer's momentum in that step, such as Adam's shortened ``beta1``; None if it is unknown.
+        is_game: True if the node's optimizers follow different losses, as those of a GAN do.
     """
 
     value: float
     is_adaptive: bool
-    momentum: float | None = None
+    is_game: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +135,7 @@ def parse_rate(fields: Fields) -> Rate | None:
     if not fields.has_value("rate"):
         return None
     rate = fields.object("rate")
-    momentum = _parse_amount(rate, "momentum") if rate.has_value("momentum") else None
-    return Rate(_parse_amount(rate, "value"), rate.flag("is_adaptive"), momentum)
+    return Rate(_parse_amount(rate, "value"), rate.flag("is_adaptive"), "is_game" in rate and rate.flag("is_game"))
 
 
 def parse_checks(fields: Fields) -> UpdateChecks | None:

@@ -11,6 +11,7 @@ import pytest
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
+from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.tensors.schema import Schema
 from gradientmail_core.tools.sim.node import ToyModel, TrainedStep, wait_until_done
 from gradientmail_core.tools.sim.store import NetworkConditions
@@ -37,7 +38,8 @@ class Quadratic(ToyModel):
 
     @property
     def progress(self):
-        return np.mean(self._flat * TARGET)
+        """How far the matrix has moved to its target."""
+        return np.mean((self._flat * TARGET)[: math.prod(SHAPE)])
 
     def train_step_of_job(self, step, noise):
         scaling, position, count = self.steps[-1].scaling, self.steps[-1].position, len(self.steps)
@@ -49,18 +51,20 @@ class Quadratic(ToyModel):
         self._flat -= rate * self.mean / (1 - beta**count) / np.sqrt(self.square)
 
 
-def train_alone(rate):
-    model = Quadratic(rate)
-    for step in range(STEPS):
+def train_alone(rate, steps=STEPS):
+    model = Quadratic(rate, steps)
+    for step in range(steps):
         model.steps.append(TrainedStep(step, step, step + 1))
         model.train_step_of_job(step, None)
     return model
 
 
 @cache
-def train_shared(rate, rules=RULES, nodes=NODES, latency=0.03, steps=STEPS, parameters=0, **settings):
+def train_shared(rate, rules=RULES, nodes=NODES, latency=0.03, steps=STEPS, parameters=0, is_game=False, **settings):
     """Return the merged model, and the scalings in the middle of the job."""
     models = [Quadratic(rate, steps) for _ in range(nodes)]
+    for model in models if is_game else ():
+        model.rate = Rate(9.0, True, is_game=True)
 
     async def train(loop):
         cluster = Cluster(loop, steps, DiLoCo(overlap_steps=None, compression=None, **settings))
@@ -79,32 +83,29 @@ def train_shared(rate, rules=RULES, nodes=NODES, latency=0.03, steps=STEPS, para
     return models[0], [one.scaling for model in models for one in model.steps if 0.3 < one.position / steps < 0.7]
 
 
-def test_at_a_low_rate_four_nodes_get_as_far_as_one_machine():
-    model, scalings = train_shared(LOW_RATE, prefer="speed")
-    assert 1 <= model.progress / train_alone(LOW_RATE).progress < 1.5
-    assert median(one.choose_rate_factor() for one in scalings) == NODES
+@pytest.mark.parametrize("rate", [LOW_RATE, 0.02, 0.1])
+def test_four_offered_nodes_get_as_far_as_one_machine(rate):
+    model, scalings = train_shared(rate)
+    assert 0.95 < model.progress / train_alone(rate).progress < 1.1
+    assert model.loss < train_alone(rate, round(0.8 * STEPS)).loss
+    assert median(one.choose_rate_factor() for one in scalings) == pytest.approx(math.sqrt(2))
 
 
-def test_at_a_high_rate_the_nodes_back_off_and_end_as_well_as_one_machine():
-    model, scalings = train_shared(HIGH_RATE)
-    assert model.loss < train_alone(HIGH_RATE).loss
-    assert median(one.choose_rate_factor() for one in scalings) == 1
-    assert median(one.nodes for one in scalings) < NODES
+def test_nodes_settle_even_if_each_step_is_half_as_long_as_the_whole_way():
+    assert train_shared(HIGH_RATE)[0].loss < train_alone(HIGH_RATE, STEPS // 2).loss
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("rule", WITHOUT)
 def test_switching_a_rule_off_changes_the_model(rule):
     job = {
-        "ignored_trend": {"rate": 0.1},
         "independent_sum": {"rate": HIGH_RATE},
         "overshoot": {"rate": HIGH_RATE},
-        "rounding_noise": {"rate": 0.1, "delta_codec": "INT2"},
         "merge_limit": {"steps": 1800, "latency": 3.0},
-        "tolerance": {"steps": 1800, "latency": 1.2},
-        "waiting": {"latency": 3.0},
+        "pullback": {"latency": 0.5},
+        "first_steps": {"steps": 1800},
+        "games": {"is_game": True},
         "few_merges": {"nodes": 2, "parameters": 60e6},
-        "merge_spacing": {"steps": 440, "nodes": 2},
     }.get(rule, {})
     job = {"rate": LOW_RATE, "steps": 40, "nodes": 3} | job
     assert train_shared(rules=WITHOUT[rule], **job)[0].loss != train_shared(**job)[0].loss

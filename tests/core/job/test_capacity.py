@@ -1,3 +1,4 @@
+import math
 from dataclasses import replace
 
 import pytest
@@ -13,7 +14,7 @@ FAST = JobMeasures(1.0, 1.0)
 
 def view_of_last(steps, measures=FAST, since=None, **options):
     holders = [replace(holder, step_seconds=2.0) for holder in HOLDERS]
-    return Capacity(steps, steps - 10, measures, replace(holders[3], since=since), holders[:3], **options)
+    return Capacity(steps, steps // 2, measures, replace(holders[3], since=since), holders[:3], **options)
 
 
 @pytest.mark.parametrize(
@@ -46,18 +47,9 @@ def test_training_node_bears_merges_that_are_a_little_too_slow_but_no_job_that_i
     assert not view_of_last(2399, since=1).has_place
 
 
-@pytest.mark.parametrize(("free", "delay", "trusted"), [(290, 1.0, 0.1), (100, 1.0, 0.3), (100, 6.0, 0.1)])
-def test_trend_counts_for_less_during_warm_up_and_with_slow_merges(free, delay, trusted):
-    capacity = Capacity(300, free, JobMeasures(delay, delay, 0.3), HOLDERS[0], HOLDERS[1:])
-    assert capacity.find_trusted_trend() == pytest.approx(trusted)
-
-
 def test_trials_of_a_short_job_are_far_apart():
-    def count_trials(free):
-        views = (Capacity(300, free, JobMeasures(12.0, 12.0), own, [*{*HOLDERS} - {own}]) for own in HOLDERS)
-        return sum(view.needs_trial(0) for view in views)
-
-    assert [count_trials(free) for free in (290, 190, 170)] == [1, 1, 2]
+    views = (Capacity(600, 590, JobMeasures(12.0, 12.0), own, [*{*HOLDERS} - {own}]) for own in HOLDERS)
+    assert [view.find_trial_step() for view in views] == [math.inf, math.inf, 0, 300]
 
 
 def view_beside_one(steps, merge_seconds, own_seconds=0.0, other_seconds=1.0, since=None):
@@ -80,4 +72,4 @@ def view_beside_one(steps, merge_seconds, own_seconds=0.0, other_seconds=1.0, si
 )
 def test_second_node_rests_if_merges_are_too_few(view, trains):
     assert view.has_place == trains
-    assert trains or (view.find_spare_nodes() == ("b",) and not view.needs_trial(0))
+    assert trains or (view.find_spare_nodes() == ("b",) and view.find_trial_step() == math.inf)

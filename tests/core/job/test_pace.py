@@ -5,6 +5,7 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.events import NodeUnneeded, TooManyNodes
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from gradientmail_core.tools.sim.store import NetworkConditions
@@ -126,6 +127,37 @@ async def test_length_and_kind_of_a_job_decide_how_many_train_and_each_node_says
         assert f"long enough for {training} of your 4 machines" in str(verdict)
 
 
+async def test_two_nodes_train_the_first_steps_of_a_whole_model(loop):
+    cluster = Cluster(loop, 1800)
+    nodes = start(cluster, [1.0] * 3, latency=0.03)
+    await wait_until_done(nodes.values())
+
+    assert len({name for name, _ in cluster.trained[:150]}) == 2
+    assert len({name for name, _ in cluster.trained[:200]}) == 3
+    assert not [event for node in nodes.values() for _, event in node.events if isinstance(event, TooManyNodes)]
+
+
+async def test_two_nodes_play_a_game_at_twice_the_rate_however_long_it_is(loop):
+    cluster = Cluster(loop, 900)
+    models = {name: ToyModel() for name in "abc"}
+    for model in models.values():
+        model.frozen_fingerprint = "0" * 64
+        model.rate = Rate(9.0, True, is_game=True)
+    await wait_until_done([cluster.start(name, model=model, min_nodes=3) for name, model in models.items()])
+
+    assert min(map(cluster.count, models)) < 20
+    assert {step.scaling.choose_rate_factor() for _, step in cluster.trained[100:-10]} == {2}
+
+
+async def test_every_spare_node_may_leave_a_job_that_is_too_short_to_time_them_all(loop):
+    cluster = Cluster(loop, 250)
+    nodes = start(cluster, [4.0] * 5)
+    await wait_until_done(nodes.values())
+
+    unneeded = [name for name, node in nodes.items() for _, event in node.events if isinstance(event, NodeUnneeded)]
+    assert sorted(map(cluster.count, unneeded)) == [1, 1, 3]  # with min_nodes, each trains a last step
+
+
 async def test_replacements_of_dead_nodes_are_not_spare(loop):
     cluster = Cluster(loop, 120)
     old = start(cluster, [1.0] * 2)
@@ -244,7 +276,7 @@ async def test_rate_of_a_whole_model_warms_up_in_the_first_tenth(loop):
     cluster = Cluster(loop, 400)
     await wait_until_done(start(cluster, [4.0, 4.0], latency=0.03).values())
 
-    shares = [step.scaling.warm_up for _, step in cluster.trained if step.scaling.is_active]
+    shares = [2 * step.scaling.exponent for _, step in cluster.trained if step.scaling.is_active]
     assert shares[0] < 0.1 and 0.3 < shares[20] < 0.7 and set(shares[55:]) == {1}
 
 

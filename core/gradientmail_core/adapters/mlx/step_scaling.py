@@ -88,7 +88,7 @@ class ScaledOptimizers:
             return None
         fastest = max(optimizers, key=_read_rate)
         is_adaptive = not any(isinstance(optimizer, SGD) for optimizer in optimizers)
-        return Rate(_read_rate(fastest), is_adaptive, _read_momentum(fastest))
+        return Rate(_read_rate(fastest), is_adaptive)
 
     def find_learning_rate(self) -> float | None:
         """Return the optimizers' highest learning rate, after scaling; None if none has one.
@@ -124,16 +124,6 @@ def _read_rate(optimizer: Any) -> float:
     """Return the optimizer's scaled learning rate, times ``UNCORRECTED_RATE_FACTOR`` if it corrects no bias."""
     rate = _read_learning_rate(optimizer)
     return rate if getattr(optimizer, "bias_correction", False) else UNCORRECTED_RATE_FACTOR * rate
-
-
-def _read_momentum(optimizer: Any) -> float:
-    """Return the optimizer's momentum or ``beta1``, as shortened for the current step; 0 if it has none."""
-    faded = optimizer.state[KEY].tolist()[1:] if KEY in optimizer.state else ()
-    if faded:
-        return float(faded[0])
-    if hasattr(optimizer, "betas"):
-        return float(optimizer.betas[0])
-    return float(getattr(optimizer, "momentum", 0.0))
 
 
 def without_scaling(state: Any) -> Any:

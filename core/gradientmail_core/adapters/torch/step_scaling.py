@@ -27,6 +27,7 @@ from torch.optim import SGD, Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from gradientmail_core.adapters.torch.games import GameWatch
 from gradientmail_core.adapters.torch.optimizer_step_hooks import reports_steps
 from gradientmail_core.adapters.torch.optimizers import ModelOptimizers, is_wrapper, list_nested_optimizers
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling, compute_moment_factor
@@ -179,6 +180,7 @@ class ScaledOptimizers:
         self._learning_rates: dict[int, float] = {}
         self._prodigies: WeakKeyDictionary[Optimizer, ProdigyScaling] = WeakKeyDictionary()
         self._moments = FirstMoments()
+        self._games = GameWatch()
 
     def begin_step(self, scaling: Scaling) -> None:
         """Apply ``scaling`` to each optimizer step until :meth:`end_step`. Installs the hooks that are missing."""
@@ -200,6 +202,7 @@ class ScaledOptimizers:
         """
         self._scaling = UNSCALED
         self._rates = {}
+        self._games.end_step()
         self._restore()
         while is_last and self._hooks:
             for hook in self._hooks.popitem()[1]:
@@ -215,7 +218,7 @@ class ScaledOptimizers:
         known = [rate for rate in self._rates.values() if rate is not None]
         if not known or len(known) < len(self._rates):
             return None
-        return replace(max(known, key=lambda rate: rate.value), is_adaptive=all(rate.is_adaptive for rate in known))
+        return Rate(max(rate.value for rate in known), all(rate.is_adaptive for rate in known), self._games.is_game)
 
     def find_learning_rate(self) -> float | None:
         """Return the highest scaled ``lr`` since :meth:`begin_step`; None if no optimizer has shown a rate.
@@ -257,8 +260,9 @@ class ScaledOptimizers:
         """
         for optimizer in optimizers:
             if reports_steps(optimizer) and not self._hooks.get(optimizer) and not is_wrapper(optimizer):
+                self._games.add(optimizer)
                 before = optimizer.register_step_pre_hook(_untraced(self._before_step))
-                after = optimizer.register_step_post_hook(_untraced(self._restore))
+                after = optimizer.register_step_post_hook(_untraced(self._after_step))
                 self._hooks[optimizer] = [before, after, optimizer.register_state_dict_pre_hook(self._restore)]
                 for hook in self._hooks[optimizer]:  # ahead of the script's, which may step a scheduler
                     cast(Any, hook.hooks_dict_ref()).move_to_end(hook.id, last=False)
@@ -284,6 +288,10 @@ class ScaledOptimizers:
         if has_positional_closure:
             return (args[0], run_unscaled), kwargs
         return args, kwargs | {"closure": run_unscaled}
+
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        self._restore(optimizer)
+        self._games.note_update(optimizer)
 
     def _scale(self, optimizer: Optimizer) -> None:
         """Put the scaled settings into each parameter group, and note the script's values and the resulting rate.
@@ -326,7 +334,7 @@ class ScaledOptimizers:
 
 
 def _read_rate(group: dict[str, Any]) -> Rate | None:
-    """Return a parameter group's learning rate, with its momentum and whether the optimizer is adaptive.
+    """Return a parameter group's learning rate, and whether the optimizer is adaptive.
 
     RMSprop's rate is raised to the length of its steps. Returns None if the group has no numeric ``lr``, or if the
     optimizer finds its own rate.
@@ -336,10 +344,7 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
     rate = float(group["lr"])
     if {"alpha", "centered", "momentum"} <= group.keys():  # RMSprop corrects no bias, and adds up its momentum
         rate /= max(math.sqrt(abs(1 - group["alpha"])) * (1 - group["momentum"]), 1e-6)
-    momentum, *_ = group.get("betas") or (group.get("momentum") or group.get("beta1") or 0.0,)
-    is_number = isinstance(momentum, numbers.Real | torch.Tensor)
-    is_adaptive = "betas" in group or "eps" in group
-    return Rate(rate, is_adaptive, float(momentum) if is_number else None)
+    return Rate(rate, is_adaptive="betas" in group or "eps" in group)
 
 
 def _is_adam(optimizer: Optimizer, group: dict[str, Any]) -> bool:

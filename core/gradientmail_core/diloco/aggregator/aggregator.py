@@ -193,7 +193,6 @@ class Aggregator:
             sections=sections,
             estimates=update_estimates(latest.estimates, collected, grace=grace, sync=clock.now() - started_at),
             cosine=result.cosine if result is not None else None,
-            trend=result.trend if result is not None else None,
             newest_step=self._find_newest_step(collected),
             expected_step=estimate_newest_step(collected, state.settings, latest.estimates, clock.now()),
             aggregator=self._choose_next_aggregator({*self._run_view.nodes.live_trainers()} - collected.reported),

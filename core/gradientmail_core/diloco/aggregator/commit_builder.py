@@ -33,12 +33,7 @@ from gradientmail_core.diloco.aggregator.merge_weights import compute_merge_weig
 from gradientmail_core.diloco.aggregator.rejected_updates import find_usual_norm
 from gradientmail_core.diloco.ledger.collected_snapshots import AcceptedSnapshot, CollectedSnapshots
 from gradientmail_core.diloco.ledger.job_ledger import read_merged_steps
-from gradientmail_core.diloco.ledger.job_measures import (
-    limit_continuation,
-    measure_trend,
-    plan_step,
-    update_measures,
-)
+from gradientmail_core.diloco.ledger.job_measures import plan_step, update_measures
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.diloco.rounds.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.rounds.estimates import measure_speeds
@@ -78,7 +73,6 @@ class AggregationResult:
         change: The encoded difference to the parameters before, if it is committed too.
         is_own_training: Whether the parameters are those that this node has trained to, perhaps rounded.
         encoded_state: The outer optimizer's state as it is stored, if it was rounded for that.
-        trend: In a shared job, how much the merge continues the earlier ones.
     """
 
     parameters: FlatArray
@@ -87,7 +81,6 @@ class AggregationResult:
     change: InMemoryFragment | None = None
     is_own_training: bool = False
     encoded_state: InMemoryFragment | None = None
-    trend: float | None = None
 
 
 def merge_snapshots(
@@ -147,7 +140,6 @@ def merge_snapshots(
         add(parameters, outer_state.residual, exact)
     stepped = merged.delta  # the new parameters overwrite the merged delta
     encoded_state = None
-    trend = None
     if len(accepted) == 1 or (is_average and not run.scales_steps):
         subtract(exact, merged.delta, stepped)
         new_state = outer_state.arrays
@@ -158,10 +150,9 @@ def merge_snapshots(
             boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step, run.rules.cooldown_share)
             progress = latest.newest_step / last_step if last_step else 1.0
             squares = _find_squares(layout, merged)
-            rules = limit_continuation(run.rules, accepted, progress, has_frozen_base=run.has_frozen_base)
-            step = plan_step(settings.outer, layout, accepted, weights, squares, boost, rules)
-            cosines = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, new_state[0], stepped))
-            trend = measure_trend(step, cosines, accepted, run.layouts)
+            warm_up = run.rules.find_warm_up(progress, has_frozen_base=run.has_frozen_base)
+            step = plan_step(settings.outer, layout, accepted, weights, squares, boost, warm_up, run.rules)
+            step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, new_state[0], stepped))
         else:
             steps = median_low(snapshot.record.steps for snapshot in accepted)
             measured = _measure_merge(layout, accepted, weights, merged)
@@ -181,9 +172,9 @@ def merge_snapshots(
     # Round the result as the commit stores it.
     if change_codec is not None:
         changed = _encode_as_change(layout, change_codec, parameters, stepped, new_state, outer_state.remainder)
-        return changed and replace(changed, cosine=merged.cosine, trend=trend)
+        return changed and replace(changed, cosine=merged.cosine)
     result = quantize_result(settings, parameters, stepped, new_state, merged.cosine, full=has_buffers(layout))
-    result = replace(result, encoded_state=encoded_state, trend=trend)
+    result = replace(result, encoded_state=encoded_state)
     return result if all(map(is_finite, (result.parameters, *new_state))) else None
 
 
@@ -368,7 +359,6 @@ def make_round_record(
     least_seconds: float = 0.0,
     busy_seconds: float = 0.0,
     last_step: int | None = None,
-    trend: float | None = None,
 ) -> RoundRecord:
     """Build the record that commits the round after ``latest``, and choose the step at which the next round is due.
 
@@ -399,7 +389,6 @@ def make_round_record(
         wanted_steps = job_rhythm.find_wanted_interval(
             len(read_merged_steps(latest)), len(live_learners), list_evaluations, total_steps
         )
-        wanted_steps = wanted_steps if run.rules.spaces_merges else 1
         interval = job_rhythm.choose_interval(wanted_steps, estimates.step_seconds, busy_seconds, least_seconds)
         due_step = job_rhythm.find_next_step(start, latest.fragment, run.fragment_count, interval, estimates)
         due_step = max(due_step, reached_step + 1, step + 1)
@@ -429,7 +418,7 @@ def make_round_record(
         )
         for snapshot, weight in zip(collected.accepted, weights, strict=True)
     )
-    measures = update_measures(latest.measures, collected.accepted, trend, run.rules)
+    measures = update_measures(latest.measures, collected.accepted)
     return RoundRecord(
         run=run.id,
         round=latest.next_round,

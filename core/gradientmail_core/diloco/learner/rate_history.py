@@ -44,6 +44,4 @@ class RateHistory:
         length = max(math.hypot(*(rate.value for rate in rates)), self._left_over.get(fragment, 0.0))
         self._left_over[fragment] = ROUNDED_SHARE * length
         value = float(f"{length / math.sqrt(len(rates)):.3g}")  # three significant digits
-        momentum = rates[0].momentum
-        momentum = round(momentum, 3) if momentum is not None and 0 <= momentum <= 1 else None
-        return Rate(value, all(rate.is_adaptive for rate in rates), momentum)
+        return Rate(value, all(rate.is_adaptive for rate in rates), rates[0].is_game)

@@ -8,8 +8,6 @@ record is part of the payload's metadata.
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
-from statistics import fmean
-from typing import Final
 
 import numpy as np
 
@@ -46,29 +44,6 @@ from gradientmail_core.utils import large_arrays
 
 SNAPSHOT_METADATA = "gradientmail"  # the metadata field that holds the record
 SIGNATURE_METADATA = "signature"
-
-SAMPLED_ELEMENTS: Final = 4096
-"""How many weights of a tensor are checked for whether they moved. That gives their share to a hundredth."""
-
-
-def measure_unmoved(snapshot: Snapshot, layout: FragmentLayout) -> float | None:
-    """Return the share of a snapshot's weights that stayed unchanged because bf16 or fp16 rounded their steps away.
-
-    It is the mean over samples of the fragment's matrices, or of all tensors if it has none, like the trend between
-    merges. The result is None if the model doesn't round, or if no sampled weight has moved.
-    """
-    if not snapshot.rounded_spans:
-        return None
-    shares = []
-    matrices = [piece for piece in layout.pieces if piece.role == "matrix"]
-    for piece in matrices or layout.pieces:
-        spans = tuple(span for span in snapshot.rounded_spans if span.start <= piece.offset < span.stop)
-        delta = np.empty(min(piece.elements, SAMPLED_ELEMENTS), np.float32)
-        with np.errstate(all="ignore"):  # a delta that isn't finite is refused elsewhere
-            subtract_part(snapshot.base, snapshot.values, spans, piece.offset, delta)
-        if delta.any():  # otherwise it probably had no gradient
-            shares.append(float(np.mean(delta == 0)) if spans else 0.0)
-    return round(fmean(shares), 2) if shares else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +113,6 @@ def encode_snapshot(
             job_steps=snapshot.job_steps,
             skipped_steps=snapshot.skipped_steps,
             rate=snapshot.rate if run.splits_work else None,
-            unmoved=measure_unmoved(snapshot, layout) if run.splits_work else None,
         )
         record_text = record.encode()
         signature = {} if host.signer is None else {SIGNATURE_METADATA: host.signer.sign(host.node, record_text)}

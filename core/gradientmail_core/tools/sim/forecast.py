@@ -442,7 +442,9 @@ class _Pace:
         if self._is_for_one_node:
             return steps
         nodes = self.count_training()
-        return steps / capacity.count_busy_nodes(steps, nodes, 2 * self._find_delay(nodes))
+        first = capacity.count_first_steps(has_frozen_base=self.request.is_lora) if nodes > capacity.MIN_TRAINING else 0
+        busy_nodes = capacity.count_busy_nodes(steps, nodes, 2 * self._find_delay(nodes))
+        return first / capacity.MIN_TRAINING + (steps - first) / busy_nodes
 
     def _is_long_enough(self, nodes: int) -> bool:
         """Return whether the job has enough steps and merges for ``nodes`` nodes, which are more than two."""

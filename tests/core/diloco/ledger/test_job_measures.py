@@ -1,9 +1,4 @@
-"""Simulated nodes whose steps have a known common part, and what their merges measure of it."""
-
 import copy
-from dataclasses import replace
-from statistics import fmean
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
@@ -11,87 +6,37 @@ import pytest
 import torch
 
 from gradientmail_core import DiLoCo, Session
-from gradientmail_core.algorithms.job_rules import RULES
 from gradientmail_core.diloco import node
-from gradientmail_core.diloco.ledger.job_measures import limit_continuation
 from gradientmail_core.protocol.update_checks import Rate
-from gradientmail_core.tensors.codec_float import round_like_bf16
-from gradientmail_core.tensors.schema import Schema
 from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from tests.core.diloco.jobs import Cluster
 
-SHAPE, SIZE, STEPS = (4, 512), 2048, 160
 
+class Drift(ToyModel):
+    """Each step adds the factor of its learning rate to all weights."""
 
-class Walk(ToyModel):
-    """A matrix that follows noise, of which all nodes share the part ``common``, and an embedding that drifts."""
-
-    def __init__(self, common, momentum):
-        super().__init__(2, SIZE)
-        roles = zip(self.schema.tensors, ("matrix", "embedding"), strict=True)
-        self.schema = Schema.of(replace(one, shape=SHAPE, role=role) for one, role in roles)
-        self.values = {name: values.reshape(SHAPE) for name, values in self.values.items()}
-        self.common, self.rate, self.mean, self.shared = common, Rate(9.0, True, momentum), 0, np.random.default_rng(0)
+    def __init__(self, is_game):
+        super().__init__()
+        self._flat[:] = 0
+        self.rate = Rate(9.0, True, is_game)
+        self.steps = []
 
     def train_step_of_job(self, step, noise):
-        own, shared = np.random.default_rng([1, step]).standard_normal(SIZE), self.shared.standard_normal(SIZE)
-        self.mean = self.rate.momentum * self.mean + (1 - self.common) ** 0.5 * own + self.common**0.5 * shared
-        self._flat += np.concatenate([self.mean, np.ones(SIZE)])
+        self._flat += self.steps[-1].scaling.choose_rate_factor()
 
 
-@pytest.mark.parametrize(("common", "momentum"), [(0.0, 0.0), (0.0, 0.5), (0.3, 0.0)])
-async def test_noise_has_no_trend_even_if_nodes_share_a_part_of_it(loop, common, momentum):
-    cluster, commits = Cluster(loop, STEPS, DiLoCo(overlap_steps=None, compression=None, prefer="speed")), []
-    nodes = [
-        cluster.start(name, 4.0, model=Walk(common, momentum), min_nodes=4, on_commit=commits.append) for name in "abcd"
-    ]
-    await wait_until_done(nodes)
-
-    measures = [one.latest.measures for one in commits[len(commits) // 2 :] if one.latest.measures.trend is not None]
-    assert fmean(one.trend for one in measures) == pytest.approx(0, abs=0.02)
-
-
-class WalkInBf16(Walk):
-    """Most of its weights are too large for a step to change them."""
-
-    def __init__(self):
-        super().__init__(0.0, 0.65)
-        self._flat[:] = np.random.default_rng(0).normal(0, 3000, 2 * SIZE)
-        round_like_bf16(self._flat)
-
-    def write(self, layout, values):
-        super().write(layout, values)
-        round_like_bf16(self._flat)
-
-    def train_step_of_job(self, step, noise):
-        super().train_step_of_job(step, noise)
-        round_like_bf16(self._flat)
-
-
-async def test_noise_has_no_trend_if_the_weights_round_most_steps_away(loop):
-    cluster = Cluster(loop, 80, DiLoCo(overlap_steps=None, compression=None, prefer="speed"))
-    commits = []
+async def test_game_gets_as_far_as_on_one_machine_by_its_rate_alone(loop):
+    cluster = Cluster(loop, 100, DiLoCo(overlap_steps=None, compression=None))
+    models = {name: Drift(is_game=name == "a") for name in "ab"}
     await wait_until_done(
-        [cluster.start(name, 4.0, model=WalkInBf16(), min_nodes=2, on_commit=commits.append) for name in "ab"]
+        [
+            cluster.start(name, 4.0, model=model, min_nodes=2, on_job_step=model.steps.append)
+            for name, model in models.items()
+        ]
     )
-    trends = [one.latest.measures.trend for one in commits[len(commits) // 2 :]]
-    assert fmean(trend for trend in trends if trend is not None) == pytest.approx(0, abs=0.04)
 
-
-@pytest.mark.parametrize(("lag", "progress", "share"), [(1, 0.0, 1), (2, 0.15, 0), (9, 0.225, 0.5), (2, 0.3, 1)])
-def test_slow_merges_are_continued_only_after_the_warm_up(lag, progress, share):
-    accepted = [SimpleNamespace(record=SimpleNamespace(steps=9, lag_steps=lag))] * 2
-    rules = limit_continuation(RULES, accepted, progress, has_frozen_base=True)
-    assert rules.continued_gain == pytest.approx(share * RULES.continued_gain)
-    assert rules.unwhitened_share == pytest.approx(share * RULES.unwhitened_share)
-
-
-@pytest.mark.parametrize(("progress", "share"), [(0.0, 0), (0.225, 0.5), (0.3, 1)])
-def test_fast_merges_of_a_whole_model_are_continued_only_after_the_warm_up(progress, share):
-    accepted = [SimpleNamespace(record=SimpleNamespace(steps=1, lag_steps=0))] * 2
-    rules = limit_continuation(RULES, accepted, progress, has_frozen_base=False)
-    assert rules.continued_gain == pytest.approx(share * RULES.continued_gain)
-    assert rules.unwhitened_share == pytest.approx(share * RULES.unwhitened_share)
+    assert models["b"].steps[25].scaling.choose_rate_factor() == 2
+    np.testing.assert_allclose(models["b"]._flat, 100, rtol=0.05)
 
 
 @pytest.mark.parametrize(("frozen", "is_adapter"), [("", False), ("small", False), ("large", True)])

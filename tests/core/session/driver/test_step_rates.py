@@ -13,9 +13,9 @@ from gradientmail_core.session.driver.step_rates import StepRates
 @pytest.mark.parametrize(
     ("name", "rate"),
     [
-        ("AdamW", Rate(0.5, True, 0.9**4)),
-        ("SGD", Rate(0.5, False, 0.0)),
-        ("Adagrad", Rate(0.5, True, 0.0)),
+        ("AdamW", Rate(0.5, True)),
+        ("SGD", Rate(0.5, False)),
+        ("Adagrad", Rate(0.5, True)),
         ("Rprop", None),
     ],
 )
@@ -42,7 +42,6 @@ def test_rate_of_mlx() -> None:
     found, used = scaled.find_rate(), scaled.find_learning_rate()
     scaled.end_step()
     assert found.value == used == 2 * optimizer.learning_rate.item()
-    assert found.momentum == pytest.approx(0.9**4)
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.1])
