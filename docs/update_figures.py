@@ -18,9 +18,9 @@ from typing import TypeAlias
 from benchmarks.by_the_clock import rows as clock_rows
 from benchmarks.by_the_clock import tables as clock_tables
 from benchmarks.finetune.grid import list_offers
-from benchmarks.finetune.offers import format_offers
-from benchmarks.finetune.rows import ABLATION_ROWS, OFFER_ROWS, ROWS, read_rows
-from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
+from benchmarks.finetune.offers import format_fleets, format_offers
+from benchmarks.finetune.rows import ABLATION_ROWS, read_rows
+from benchmarks.finetune.tables import format_ablation
 from benchmarks.peers.pretraining import rows as peer_rows
 from benchmarks.quality import rows as gossip_rows
 from gradientmail_core.utils.number_formatting import format_bytes, format_count
@@ -143,11 +143,12 @@ RENDERERS: dict[str, Callable[[Figures], str]] = {
 
 def render(name: str) -> str:
     """Return the Markdown that belongs in the placeholder ``<!-- figures: name -->``, from the stored results."""
-    if name in FINETUNE_TABLES:
-        return FINETUNE_TABLES[name](read_rows(ABLATION_ROWS if name == "finetune_ablation" else ROWS))
+    if name == "finetune_ablation":
+        return format_ablation(read_rows(ABLATION_ROWS))
+    if name == "finetune_fleets":
+        return format_fleets(list_offers(), read_rows())
     if name == "finetune_offers":
-        alone = {trial: row for trial, row in read_rows(ROWS).items() if trial.method == "alone"}
-        return format_offers(list_offers(), alone | read_rows(OFFER_ROWS))
+        return format_offers(list_offers(), read_rows())
     if name == "by_the_clock":
         return clock_tables.format_report(clock_rows.read_rows()) + "\n"
     if name == "by_the_clock_summary":

@@ -19,25 +19,16 @@ from benchmarks.finetune.grid import (
     FLEETS,
     GRID,
     SEEDS,
-    WHOLE_GRID,
+    VARIANTS,
     Series,
     estimate_cpu_seconds,
-    list_fours,
     list_offers,
-    list_pairs,
     list_trials,
 )
 from benchmarks.finetune.halves import HALVES
 from benchmarks.finetune.offers import format_offers
 from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, Method, Rows, Timing, Trial, append_row, read_rows
-from benchmarks.finetune.tables import (
-    format_ablation,
-    format_grid,
-    format_methods,
-    format_pairs,
-    format_targets,
-    format_whole,
-)
+from benchmarks.finetune.tables import format_ablation, format_grid, format_methods
 from benchmarks.finetune.tasks import TASKS, Half
 from gradientmail_core.algorithms.job_rules import WITHOUT
 
@@ -49,10 +40,8 @@ def build_parser() -> argparse.ArgumentParser:
         "python -m benchmarks.finetune", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--data", type=Path, help="folder with banking77/ and gsm8k/ (default: load from the hub)")
-    parser.add_argument("--whole", action="store_true", help="run the whole models, and not the cut ones")
-    parser.add_argument("--pairs", action="store_true", help="run each job of the whole models on two machines")
-    parser.add_argument("--fours", action="store_true", help="run the whole fine-tunes of 600 steps on four machines")
     parser.add_argument("--offers", action="store_true", help="offer each job of the whole models 2, 4 and 8 machines")
+    parser.add_argument("--variants", action="store_true", help="run some with slow links, budgets or many machines")
     parser.add_argument("--half", nargs="+", choices=get_args(Half), help="run and show only the tasks of these halves")
     parser.add_argument(
         "--ablate", nargs="*", choices=WITHOUT, metavar="RULE", help="switch these rules off in turn (default: all)"
@@ -77,9 +66,9 @@ def read_finished(options: argparse.Namespace) -> Rows:
     return {trial: row for trial, row in rows.items() if _is_in_half(trial.task, options)}
 
 
-def list_targets(options: argparse.Namespace) -> list[Series]:
-    """Return the selected series that have a target."""
-    grid = [*(list_pairs() if options.pairs else ()), *(list_fours() if options.fours else ())]
+def list_judged(options: argparse.Namespace) -> list[Series]:
+    """Return the selected series of whole models."""
+    grid = [*(list_offers() if options.offers else ()), *(list_offers(VARIANTS) if options.variants else ())]
     return [series for series in grid if _is_in_half(series.task, options)]
 
 
@@ -88,8 +77,7 @@ def list_missing(options: argparse.Namespace, rows: Rows) -> list[Trial]:
 
     Trials at the best learning rate appear only after trials on one machine have found that rate.
     """
-    grid = [*(WHOLE_GRID if options.whole else ()), *list_targets(options), *(GRID if _is_cut(options) else ())]
-    grid += list_offers() if options.offers else ()
+    grid = GRID if _is_cut(options) else list_judged(options)
     trials: list[Trial] = []
     for series in (candidate for candidate in grid if options.steps in (None, candidate.steps)):
         trials += (trial for seed in options.seed or range(series.seeds) for trial in list_trials(series, rows, seed))
@@ -159,21 +147,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     rows = read_finished(options)
     if is_cut:
         print(*(table(rows, seed) for seed in options.seed for table in (format_grid, format_methods)), sep="\n")
-    if options.whole or options.pairs:
-        print(format_pairs(rows))
-    if options.whole:
-        print(format_whole(rows))
     if options.ablate is not None:
         print(format_ablation(rows))
-    if targets := list_targets(options):
-        print(format_targets(targets, rows))
-    if options.offers:
-        print(format_offers([series for series in list_offers() if _is_in_half(series.task, options)], rows))
+    if judged := list_judged(options):
+        print(format_offers(judged, rows))
     return 1 if failures else 0
 
 
 def _is_cut(options: argparse.Namespace) -> bool:
-    return not (options.whole or options.pairs or options.fours or options.offers) and options.ablate is None
+    return not (options.offers or options.variants) and options.ablate is None
 
 
 def _is_in_half(task: str, options: argparse.Namespace) -> bool:

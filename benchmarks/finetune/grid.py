@@ -1,7 +1,7 @@
 """Which trials the benchmark runs."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -58,18 +58,54 @@ PRICED_SHARE = 0.1
 SEEDS: Final = (0, 1)
 
 FEW_MERGES: Final = (
-    Series("short-t5", 120, 3, fleets=(2,)),
-    Series("short-causal", 100, 3, fleets=(2,)),
-    Series("short-lora", 60, 1, fleets=(2,)),
-    Series("short-lora-intents", 48, 1, fleets=(2,)),
+    Series("short-t5", 120, 3),
+    Series("short-causal", 100, 3),
+    Series("short-lora", 60, 1),
+    Series("short-lora-intents", 48, 1),
 )
 """Short jobs on links so slow that two machines merge fewer than ten times."""
 
-WHOLE_GRID: Final = (
-    Series("whole-causal", SHORT, 0.1, fleets=(2, 4)),
+JOBS: Final = (
+    Series("whole-causal", SHORT, 0.1),
     Series("whole-lora", SHORT, 0.05),
-    Series("whole-encoder", 1250, 1, fleets=(4, 8)),
-    Series("whole-lora", 2700, 0.05, fleets=(8, 16, 32)),
+    Series("whole-encoder", 1250, 1),
+    Series("whole-lora", 2700, 0.05),
+    Series("whole-long", 10_000, 0.05),
+    Series("whole-bf16", 800, 1),
+    Series("whole-dpo", 800, 0.05),
+    Series("whole-minilm", 600, 1),
+    Series("whole-smol", SHORT, 0.05),
+    Series("whole-grpo-lora", SHORT, 0.05),
+    Series("whole-grpo", SHORT, 0.1),
+    Series("whole-diffusion", 1000, 0.05),
+    Series("whole-prodigy", 1000, 0.05),
+    Series("whole-plain-prodigy", 1000, 0.05),
+    Series("whole-text-prodigy", SHORT, 0.05),
+    Series("scratch-resnet", 1000, 0.3),
+    Series("scratch-letters", 800, 0.3),
+    Series("whole-batches", 200, 0.05),
+    Series("whole-t5", 200, 0.05),
+    Series("whole-lion", 600, 1),
+    Series("whole-sgd", 600, 1),
+    Series("scratch-cnn", 1200, 0.3),
+    Series("scratch-deep-cnn", 1500, 0.3),
+    Series("whole-regression", 600, 1),
+    Series("whole-minilm-regression", 600, 1),
+    Series("whole-reward", 600, 1),
+    Series("whole-embeddings", 500, 1),
+    Series("whole-intents", 600, 1),
+    Series("whole-unclipped", 600, 1),
+    Series("scratch-gan", 1200, 0.3),
+    Series("whole-minilm-brief", 150, 0.1),
+    Series("scratch-cnn", 2400, 0.3),
+    Series("scratch-letters", 2400, 0.3),
+    Series("whole-regression", 2400, 1),
+    Series("short-lora-intents", 200, 0.05),
+    *FEW_MERGES,
+)
+"""The jobs of the tuning half and the judging half. Their models are whole, and not cut."""
+
+VARIANTS: Final = (
     Series("whole-lora", 2700, 3, fleets=(8,)),
     Series("whole-lora", 2700, 0.005, fleets=(8,), like="40M on S3"),  # 200 Mbit/s
     Series("whole-encoder", 1250, 0.012, fleets=(4,), like="1B on S3"),  # 1 Gbit/s
@@ -77,34 +113,8 @@ WHOLE_GRID: Final = (
     Series("whole-lora", 2700, 0.026, fleets=(4,), like="1B on S3 for $5 a day"),
     Series("whole-lora", 2700, 0.026, fleets=(8,), like="1B on S3 for $11 a day"),
     Series("whole-long", 10_000, 0.05, fleets=(32,)),
-    Series("whole-bf16", 800, 1, fleets=(4,)),
-    Series("whole-dpo", 800, 0.05, fleets=(8,)),
-    Series("whole-minilm", 600, 1, fleets=(4, 8)),
-    Series("whole-smol", SHORT, 0.05, fleets=(8,)),
-    Series("whole-grpo-lora", SHORT, 0.05, fleets=(4,), seeds=3),
-    Series("whole-grpo", SHORT, 0.1, fleets=(4,), seeds=3),
-    Series("whole-diffusion", 1000, 0.05, fleets=(4,), seeds=3),
-    Series("whole-prodigy", 1000, 0.05, fleets=(4,), seeds=3),
-    Series("whole-plain-prodigy", 1000, 0.05, fleets=(4,), seeds=3),
-    Series("whole-text-prodigy", SHORT, 0.05, fleets=(4,), seeds=3),
-    Series("scratch-resnet", 1000, 0.3, fleets=(2, 4)),
-    Series("scratch-letters", 800, 0.3, fleets=(2, 4)),
-    Series("whole-batches", 200, 0.05, fleets=(2, 4)),
-    Series("whole-t5", 200, 0.05, fleets=(2,)),
-    Series("whole-lion", 600, 1, fleets=(2, 4)),
-    Series("whole-sgd", 600, 1, fleets=(2, 4)),
-    Series("scratch-cnn", 1200, 0.3, fleets=(2,)),
-    Series("scratch-deep-cnn", 1500, 0.3, fleets=(2,)),
-    Series("whole-regression", 600, 1, fleets=(2, 4)),
-    Series("whole-minilm-regression", 600, 1, fleets=(2, 4)),
-    Series("whole-reward", 600, 1, fleets=(2, 4)),
-    Series("whole-embeddings", 500, 1, fleets=(2,)),
-    Series("whole-intents", 600, 1, fleets=(2, 4)),
-    Series("whole-unclipped", 600, 1, fleets=(2, 4)),
-    Series("scratch-gan", 1200, 0.3, fleets=(2,), seeds=5),
-    Series("whole-minilm-brief", 150, 0.1, fleets=(2,)),
-    *FEW_MERGES,
 )
+"""Some of these jobs on a slow link, on a budget, or on many machines."""
 
 UNSEEN: Final = (
     Series("unseen-gpt2", 120, 0.05),
@@ -121,22 +131,9 @@ UNSEEN: Final = (
 """Jobs of other kinds, lengths and rates, which only judge the rules."""
 
 
-def list_pairs() -> list[Series]:
-    """Return each job of ``WHOLE_GRID`` as a series on two machines, with the link of the job's first entry."""
-    pairs: dict[tuple[str, int], Series] = {}
-    for series in WHOLE_GRID:
-        pairs.setdefault((series.task, series.steps), replace(series, fleets=(2,), seeds=len(SEEDS)))
-    return list(pairs.values())
-
-
-def list_fours() -> list[Series]:
-    """Return the whole fine-tunes of 600 steps at one step per bit, as series on four machines."""
-    return [replace(series, fleets=(4,)) for series in list_pairs() if (series.steps, series.steps_per_bit) == (600, 1)]
-
-
-def list_offers() -> list[Series]:
-    """Return each job of the whole models, also the unseen ones, as a series that is offered 2, 4 and 8 machines."""
-    return [replace(series, fleets=FLEETS, has_floor=True) for series in (*list_pairs(), *UNSEEN)]
+def list_offers(grid: Sequence[Series] = (*JOBS, *UNSEEN)) -> list[Series]:
+    """Return the series with all trials that their verdicts need. By default, each is offered 2, 4 and 8 machines."""
+    return [replace(series, has_floor=True) for series in grid]
 
 
 def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = SHORT) -> Trial:

@@ -6,8 +6,9 @@ from statistics import fmean, median
 from typing import Final
 
 from benchmarks.finetune.grid import FLOOR_SHARE, Series
+from benchmarks.finetune.halves import HALVES
 from benchmarks.finetune.rows import Rows, Trial
-from benchmarks.finetune.tables import format_table, judge_seeds
+from benchmarks.finetune.tables import format_table, judge_seeds, name_link
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.verdict import Verdict, average
 
@@ -73,7 +74,7 @@ def list_cases(grid: Sequence[Series], rows: Rows) -> Iterator[Case]:
 def format_offers(grid: Sequence[Series], rows: Rows) -> str:
     """Return a line for each measured case, how many cases are as good, and the median speed-ups."""
     cases = list(list_cases(grid, rows))
-    head = ["task", "steps", "machines", "loss alone", "loss (limit)", "accuracy (limit)", "speed-up", "the model is"]
+    head = ["job", "half", "machines", "loss alone", "loss (limit)", "accuracy (limit)", "speed-up", "the model is"]
     good = sum(case.mean.is_as_good for case in cases)
     missing = sum(len(series.fleets) for series in grid) - len(cases)
     summary = (
@@ -89,16 +90,47 @@ def format_offers(grid: Sequence[Series], rows: Rows) -> str:
     return "\n".join([format_table(head, map(_describe, cases)), summary, speed_ups])
 
 
+def format_fleets(grid: Sequence[Series], rows: Rows) -> str:
+    """Return a line for each number of offered machines, with the speed-ups and how many models are as good."""
+    cases = list(list_cases(grid, rows))
+
+    def count_good(chosen: Sequence[Case]) -> str:
+        return f"{sum(case.mean.is_as_good for case in chosen)} of {len(chosen)}" if chosen else "not measured"
+
+    lines = []
+    for nodes in sorted({case.trial.nodes for case in cases}):
+        fleet = [case for case in cases if case.trial.nodes == nodes]
+        speed_ups = sorted(case.mean.time_ratio for case in fleet)
+        judging = [case for case in fleet if HALVES[case.trial.task] != "tuning"]
+        tuning = [case for case in fleet if HALVES[case.trial.task] == "tuning"]
+        spread = f"{speed_ups[0]:.1f} to {speed_ups[-1]:.1f}"
+        lines.append([str(nodes), f"{median(speed_ups):.1f}", spread, count_good(judging), count_good(tuning)])
+    head = [
+        "machines offered",
+        "median speed-up",
+        "range",
+        "as good: judging jobs",
+        "as good: tuning jobs",
+    ]
+    return format_table(head, lines)
+
+
 def _describe(case: Case) -> list[str]:
     trial = case.trial
     mean = case.mean
     return [
-        trial.task,
-        f"{trial.steps:,}",
+        f"{TASKS[trial.task].title}, {trial.steps:,} steps, {name_link(trial)}",
+        HALVES[trial.task],
         str(trial.nodes),
         f"{mean.alone.loss:.3f}",
         f"{mean.result.loss:.3f} ({mean.most_loss:.3f})",
         f"{mean.result.accuracy:.1%} ({mean.least_accuracy:.1%})",
         f"{mean.time_ratio:.2f}",
-        "as good" if mean.is_as_good else "**far worse**" if case.is_below_floor else "**worse**",
+        _name_quality(case),
     ]
+
+
+def _name_quality(case: Case) -> str:
+    if not case.mean.is_as_good:
+        return "**far worse**" if case.is_below_floor else "**worse**"
+    return "as good, but forgets more" if case.mean.forgets_more else "as good"

@@ -6,12 +6,14 @@ from typing import Final
 import matplotlib
 from matplotlib.figure import Figure
 
+from benchmarks.finetune.grid import UNSEEN
 from benchmarks.finetune.rows import Rows, read_rows
-from benchmarks.finetune.tables import HEADLINE, judge_seeds
+from benchmarks.finetune.tables import judge_seeds
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.verdict import average
 
 PICTURE: Final = Path(__file__).parents[2] / "docs" / "pictures" / "time-to-finish.svg"
+HEADLINE: Final = [series for series in UNSEEN if series.task in ("unseen-gpt2", "unseen-gaps", "unseen-questions")]
 GREY, BLUE = "#777777", "#0072B2"
 
 
@@ -21,7 +23,7 @@ def draw(rows: Rows, path: Path = PICTURE) -> None:
     for axes, series in zip(figure.subplots(1, len(HEADLINE)), HEADLINE, strict=True):
         verdicts = {trial: average(seeds) for trial, seeds in judge_seeds(series, rows).items()}
         results = {"1 machine": next(iter(verdicts.values())).alone} if verdicts else {}
-        results |= {f"{trial.nodes} machines": verdict.result for trial, verdict in verdicts.items()}
+        results |= {f"{trial.nodes} offered": verdict.result for trial, verdict in verdicts.items()}
         bars = axes.barh(
             list(results), [result.seconds for result in results.values()], color=[GREY] + [BLUE] * len(verdicts)
         )

@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 ROWS: Final = Path(__file__).with_name("rows.jsonl")
-OFFER_ROWS: Final = ROWS.with_name("offers.jsonl")
-"""The rows of jobs that were offered more than two machines, of which the default rules have chosen some."""
 ABLATION_ROWS: Final = ROWS.with_name("ablations.jsonl")
 """The rows of the ablations.
 

@@ -41,11 +41,6 @@ class Verdict:
         """One machine's time divided by the trial's. It is the speed-up if the model is as good."""
         return self.alone.seconds / self.result.seconds
 
-    @property
-    def moved_ratio(self) -> float | None:
-        """The model's distance from its start, divided by that of one machine's model. None if a row lacks it."""
-        return self.result.moved / self.alone.moved if self.result.moved is not None and self.alone.moved else None
-
 
 def judge(trial: Trial, rows: Rows) -> Verdict | None:
     """Compare a trial's result with one machine's. Return None while a needed row is missing.

@@ -722,6 +722,7 @@ class TooManyNodes:
         delay: About how many steps each node makes during a merge.
         prefers_speed: Whether this node's settings let the spare nodes train anyway.
         needed: The nodes that were spare before, and that the job needs after all.
+        is_game: Whether the job's optimizers follow different losses, so that no length is enough for more nodes.
     """
 
     nodes: int
@@ -730,6 +731,7 @@ class TooManyNodes:
     delay: float
     prefers_speed: bool = False
     needed: tuple[str, ...] = ()
+    is_game: bool = False
 
     def __str__(self) -> str:
         keep = f"keep {join_names(self.needed, shown=16)}, which the job needs after all" if self.needed else ""
@@ -740,6 +742,8 @@ class TooManyNodes:
             f"this job is long enough for {paying} of your {self.nodes} machines: it has "
             f"{self.steps:,} steps, and each machine makes about {max(self.delay, 1):.0f} during a merge. "
         )
+        if self.is_game and paying > 1:
+            text = f"a GAN, or another job of several losses, is safe on only {paying} of your {self.nodes} machines. "
         if self.prefers_speed:
             return text + "Your settings let all of them train, so the model may be worse than on one machine"
         return text + (

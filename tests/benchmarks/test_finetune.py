@@ -9,21 +9,14 @@ import torch
 
 from benchmarks.finetune import grpo, jobs, scratch, tasks, virtual
 from benchmarks.finetune.__main__ import build_parser, claim_missing, main
-from benchmarks.finetune.grid import ABLATIONS, find_best_rate
+from benchmarks.finetune.grid import ABLATIONS, find_best_rate, list_trials
 from benchmarks.finetune.link import Direction, throttle
 from benchmarks.finetune.lion import Lion
 from benchmarks.finetune.losses import evaluate
-from benchmarks.finetune.picture import draw
+from benchmarks.finetune.picture import HEADLINE, draw
 from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
-from benchmarks.finetune.tables import (
-    HEADLINE,
-    format_ablation,
-    format_grid,
-    format_pairs,
-    format_summary,
-    format_whole,
-)
+from benchmarks.finetune.tables import format_ablation, format_grid
 from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
 from gradientmail_core.algorithms.job_rules import WITHOUT
@@ -68,31 +61,12 @@ def test_forgetting_is_compared_at_the_same_loss(loss, most):
     assert verdict.most_untrained_loss == pytest.approx(most) and verdict.forgets_more == (most < 5.5)
 
 
-def test_headline_has_only_whole_models(tmp_path):
-    assert "Pythia" not in format_summary(ROWS)
-    rows = {replace(trial, task=HEADLINE[0].task): result for trial, result in ROWS.items()}
-    assert "| 14 M | 1 | 300 | 2 | 1.2 | 1.000 | 0.750 | as good |" in format_summary(rows)
-    draw(rows, tmp_path / "picture.svg")
+def test_picture_shows_the_measured_fleets(tmp_path):
+    series = HEADLINE[0]
+    trials = [trial for trial in list_trials(series, {}) if trial.nodes <= 2]
+    draw(dict.fromkeys(trials, ROWS[ALONE]), tmp_path / "picture.svg")
     picture = (tmp_path / "picture.svg").read_text(encoding="utf-8")
-    assert "2 machines" in picture and "4 machines" not in picture
-
-
-def test_good_mean_does_not_hide_a_worse_seed():
-    rows = ROWS | {
-        replace(ALONE, steps=270, seed=1): Result(1.1, 0.5, 5.0),
-        replace(TWO, seed=1): Result(1.25, 0.6, 5.0, 80),
-    }
-    rows = {replace(trial, task="whole-lora"): result for trial, result in rows.items()}
-    assert "| 1.010 | 1.100 | 1.000 | 52.0% | 48.0% | 60.0% | 1.25 |  | good | good; worse |" in format_pairs(rows)
-    table = format_whole({replace(trial, nodes=4) if trial.nodes == 2 else trial: row for trial, row in rows.items()})
-    assert "| 1.000 | 60.0% | 1.25 |" in table and "| good | good; worse |" in table
-    assert "| worse in 1 of 2 seeds |" in format_summary(rows)
-
-
-def test_pairs_have_two_seeds_of_each_job_on_two_machines(tmp_path, capsys):
-    assert main(["--pairs", "--list", "--task", "whole-encoder", "--rows", str(tmp_path / "rows.jsonl")]) == 0
-    shared = [line for line in capsys.readouterr().out.splitlines() if "split_work" in line]
-    assert len(shared) == 2 and all(f"seed {seed}, nodes 2, steps_per_bit 1," in shared[seed] for seed in (0, 1))
+    assert "2 offered" in picture and "4 offered" not in picture
 
 
 def test_each_rule_has_a_job_that_measures_it():
@@ -144,14 +118,14 @@ def test_finished_rows_are_skipped(tmp_path, capsys):
 
 
 def test_processes_share_the_trials_and_take_over_abandoned_ones(tmp_path):
-    arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-causal", "--seed=0", "--nodes=4", "--ablate"]
+    arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-constant", "--seed=0", "--nodes=2", "--ablate"]
     options = build_parser().parse_args(arguments)
     first, second = claim_missing(options), claim_missing(options)
     done = next(first)
-    assert [done.without, next(second).without] == ["", "token_rows"]
+    assert [done.without, next(second).without] == ["", "cooldown"]
     append_row(done, Result(1.0, 0.5), options.rows)
     second.close()
-    assert [trial.without for trial in first] == ["token_rows", "ignored_trend"]
+    assert [trial.without for trial in first] == ["cooldown", "overshoot"]
 
 
 def test_effect_of_a_rule_counts_if_it_exceeds_the_seeds_in_one_direction(monkeypatch):

@@ -1,7 +1,6 @@
-"""The two halves of the fine-tunes, the targets by which they are judged, and the jobs that test these targets."""
+"""The two halves of the fine-tunes, and some of their jobs."""
 
 import json
-import math
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -10,16 +9,13 @@ import torch
 
 from benchmarks.finetune import encoders, runner
 from benchmarks.finetune.__main__ import main
-from benchmarks.finetune.grid import FEW_MERGES, SEEDS, list_fours, list_pairs, list_trials
+from benchmarks.finetune.grid import FEW_MERGES, SEEDS, list_offers, list_trials
 from benchmarks.finetune.halves import HALVES, divide, name_family
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
-from benchmarks.finetune.tables import format_targets
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.virtual import train_virtually
 
-PAIR = next(series for series in list_pairs() if series.task == "whole-lion")
-FOUR = replace(PAIR, fleets=(4,))
-SHORT = FEW_MERGES[0]
+PAIR = next(replace(series, fleets=(2,)) for series in list_offers() if series.task == "whole-lion")
 
 
 def make_rows(series, *shared):
@@ -53,56 +49,43 @@ def test_tuned_tasks_never_judge_and_the_others_fill_the_smaller_half():
     assert [name for name, half in divide(tasks).items() if half == "judging"] == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize(
-    ("series", "shared", "outcome"),
-    [
-        (PAIR, [(1.1, 55), (0.9, 55)], "met"),
-        (PAIR, [(1.11, 55), (0.5, 55)], "**worse**"),
-        (PAIR, [(math.nan, 55), (1.0, 55)], "**worse**"),
-        (PAIR, [(1.0, 50), (1.0, 56)], "**slow**"),
-        (PAIR, [(1.0, 50)], "**seeds missing**"),
-        (PAIR, [], "**seeds missing**"),
-        (FOUR, [(1.0, 31), (1.0, 31)], "met"),
-        (FOUR, [(1.2, 32), (1.0, 31)], "**worse, slow**"),
-        (SHORT, [(1.0, 104), (1.0, 104)], "met"),
-        (SHORT, [(1.0, 106), (1.0, 104)], "**slow**"),
-    ],
-)
-def test_every_seed_must_meet_the_target(series, shared, outcome):
-    table = format_targets([series], make_rows(series, *shared))
-    assert f"| {outcome} |\n" in table and f"{int(outcome == 'met')} of 1 jobs meet" in table
-
-
-def test_targets_show_merges_distance_speed_up_and_commit():
-    table = format_targets([PAIR], make_rows(PAIR, (1.0, 50), (1.2, 40)))
-    assert "| good; worse | 7.0; 7.0 | 1.25; 1.25 | 2.00; 2.50 | 1.80 |" in table and "Measured at abc." in table
-
-
-@pytest.mark.parametrize(("flag", "grid"), [("--pairs", list_pairs()), ("--fours", list_fours())])
-def test_a_half_runs_and_shows_only_its_tasks(flag, grid, tmp_path, monkeypatch, capsys):
+def test_a_half_runs_and_shows_only_its_tasks(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(runner, "run_trial", lambda *_: Result(1.0, 0.5, seconds=1))
     monkeypatch.setattr("benchmarks.finetune.__main__._read_costs", lambda _: {})
     path = tmp_path / "rows.jsonl"
     for row in make_rows(PAIR, (1.0, 50), (1.0, 50)).items():
         append_row(*row, path)
     chosen = ["--task", PAIR.task, "whole-sgd", "whole-unclipped"]
-    assert main([flag, "--half=tuning", f"--rows={path}", f"--logs={tmp_path}", *chosen]) == 0
+    assert main(["--offers", "--half=tuning", f"--rows={path}", f"--logs={tmp_path}", *chosen]) == 0
     assert {trial.task for trial in read_rows(path)} == {PAIR.task, "whole-sgd"}
     output = capsys.readouterr().out
     assert "lion" not in output.lower()
-    assert f"0 of {sum(HALVES[series.task] == 'tuning' for series in grid)} jobs meet" in output
+    assert "3 of 3 cases are as good" in output
 
 
-def test_new_rules_reuse_only_the_rows_of_one_machine(tmp_path, monkeypatch, capsys):
+def test_new_rules_reuse_only_the_rows_of_one_machine(tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "run_trial", lambda *_: Result(1.0, 0.5, seconds=50, commit="new"))
     old = tmp_path / "old.jsonl"
     new = tmp_path / "new.jsonl"
     for row in make_rows(PAIR, (1.0, 50)).items():
         append_row(*row, old)
-    assert main(["--pairs", f"--task={PAIR.task}", f"--rows={new}", f"--alone={old}", f"--logs={tmp_path}"]) == 0
+    assert (
+        main(
+            [
+                "--offers",
+                "--nodes",
+                "1",
+                "2",
+                f"--task={PAIR.task}",
+                f"--rows={new}",
+                f"--alone={old}",
+                f"--logs={tmp_path}",
+            ]
+        )
+        == 0
+    )
     assert [(trial.nodes, trial.seed) for trial in read_rows(new)] == [(2, seed) for seed in SEEDS]
-    assert [(trial.nodes, trial.seed) for trial, row in read_rows(old).items() if row.commit == "new"] == [(1, 1)]
-    assert "Measured at new." in capsys.readouterr().out
+    assert [(trial.nodes, trial.seed) for trial, row in read_rows(old).items() if row.commit == "new"] == [(1, 1)] * 2
 
 
 @pytest.mark.long

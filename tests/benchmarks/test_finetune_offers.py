@@ -12,7 +12,7 @@ from benchmarks.finetune.__main__ import main
 from benchmarks.finetune.grid import UNSEEN, list_offers, list_trials
 from benchmarks.finetune.halves import HALVES
 from benchmarks.finetune.job import IGNORED
-from benchmarks.finetune.offers import format_offers
+from benchmarks.finetune.offers import format_fleets, format_offers
 from benchmarks.finetune.rows import Result
 
 LONG_LORA = next(series for series in list_offers() if series.task == "unseen-questions")
@@ -38,6 +38,11 @@ def test_cases_are_judged_by_the_mean_of_their_seeds():
     assert "| 4 | 1 | 4.00 | 3.50 |" in table and "| 8 | 1 | 8.00 | 7.00 |" in table
 
 
+def test_fleets_count_the_jobs_that_only_judge_apart():
+    table = format_fleets([LONG_LORA], make_rows({2: (1.0, 1.0), 4: (1.15, 1.15), 8: (1.0, 1.0)}))
+    assert "| 2 | 2.0 | 2.0 to 2.0 | 1 of 1 | not measured |\n| 4 | 4.0 | 4.0 to 4.0 | 0 of 1 |" in table
+
+
 def test_case_with_a_missing_seed_is_not_counted():
     rows = make_rows(dict.fromkeys((2, 4, 8), (1.0, 1.0)))
     table = format_offers(
@@ -48,7 +53,7 @@ def test_case_with_a_missing_seed_is_not_counted():
 
 @pytest.mark.parametrize(
     ("flags", "has_unseen"),
-    [("--whole --pairs --fours", False), ("--offers --half tuning", False), ("--offers --half judging unseen", True)],
+    [("--variants", False), ("--offers --half tuning", False), ("--offers --half judging unseen", True)],
 )
 def test_unseen_jobs_run_only_to_judge(flags, has_unseen, tmp_path, capsys):
     assert main([*flags.split(), "--list", "--nodes=4", f"--rows={tmp_path / 'rows.jsonl'}"]) == 0

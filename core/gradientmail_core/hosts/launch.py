@@ -10,8 +10,8 @@ Special cases (Hosts):
   mailbox, it runs only after the script has finished on your computer. Without ``--on``, it runs on the machine itself.
 * Once your script has ended with the model, a host that is still in the job is stopped, so its script saves nothing.
   With ``min_nodes``, that only happens to spare hosts.
-* With ``--leave-if-spare``, a machine leaves for good once it has been unneeded for two minutes. Before that, it tries
-  three steps, unless the job is too short for any second machine.
+* With ``--leave-if-spare``, a machine leaves for good once it has been unneeded for two minutes. Before that, it may
+  try a few steps, to see whether it is faster than the others.
 """
 
 import gc

@@ -118,7 +118,8 @@ class JobPace:
             unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
             nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged, rules))
         warm_up = rules.find_warm_up(capacity.progress, has_frozen_base=self._run.has_frozen_base)
-        exponent = 1.0 if capacity.is_game else warm_up / 2
+        # A game's factor is the number of nodes, but no more than 2.
+        exponent = 1 / math.log2(max(nodes, 2)) if capacity.is_game else warm_up / 2
         return Scaling(stride, nodes, exponent if rules.raises_rate else 0.0, rules.max_stride)
 
     def _needs_trial(self, capacity: Capacity) -> bool:
@@ -154,7 +155,8 @@ class JobPace:
             self._reported_spare = spare
             self._most_spare = max(len(spare), self._most_spare)
             self._awaited_heartbeats = None
-            self._host.emit(TooManyNodes(len(nodes), spare, capacity.steps, delay, not self.claims.may_rest, needed))
+            all_train = not self.claims.may_rest
+            self._host.emit(TooManyNodes(len(nodes), spare, capacity.steps, delay, all_train, needed, capacity.is_game))
 
     def _report_unneeded(self, capacity: Capacity) -> None:
         """Emit ``NodeUnneeded`` once this node has been resting and spare for a whole lease, so that it may leave.

@@ -143,8 +143,9 @@ async def test_two_nodes_play_a_game_at_twice_the_rate_however_long_it_is(loop):
     for model in models.values():
         model.frozen_fingerprint = "0" * 64
         model.rate = Rate(9.0, True, is_game=True)
-    await wait_until_done([cluster.start(name, model=model, min_nodes=3) for name, model in models.items()])
+    await wait_until_done(nodes := [cluster.start(name, model=model, min_nodes=3) for name, model in models.items()])
 
+    assert "safe on only 2 of your 3 machines" in str(find_verdict(nodes[0])[1])
     assert min(map(cluster.count, models)) < 20
     assert {step.scaling.choose_rate_factor() for _, step in cluster.trained[100:-10]} == {2}
 
