@@ -75,9 +75,9 @@ soak: soak-zero  ## Run the tests with DeepSpeed once, and the other slow tests 
 lowest: venv-dev  ## Train through S3 with the lowest allowed versions of all dependencies. Options: ARGS=--lowest-torch.
 	$(RUN) -m scripts.check_lowest_versions $(ARGS)
 
-newest: venv-dev  ## Run the plugins' tests with the newest trainers. The next target installs the pins again.
+newest: venv-dev  ## Run the plugins' tests with the newest PyTorch and trainers. The next target installs the pins again.
 	rm -f .venv/.installed-*
-	$(RUN) -m pip install -q --upgrade transformers accelerate peft trl sentence-transformers lightning pytorch-lightning 'mlx[cpu]' mlx-lm
+	$(RUN) -m pip install -q --upgrade torch torchvision transformers accelerate peft trl sentence-transformers lightning pytorch-lightning 'mlx[cpu]' mlx-lm
 	$(RUN) -m pytest -rfE $(WORKERS) tests/{hf,lightning,mlx,split_work,core/launcher} $(ARGS)
 
 front-ends: venv-dev  ## Install TRL, LLaMA-Factory, Axolotl, ms-swift and Unsloth, and fine-tune on two nodes with each. Options: DATA=FOLDER ARGS='--help'.

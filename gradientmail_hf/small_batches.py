@@ -178,13 +178,21 @@ def shrink_evaluations(trainer: Trainer, original: Method) -> Method:
         group = getattr(trainer, "num_generations_eval", None) or getattr(trainer, "num_generations", None) or 1
         groups, rest = divmod(trainer.args.per_device_eval_batch_size, group)
         kept_groups = 0 if rest else shrink_batch(groups, count_halvings("evaluation"))
+        # For `compute_metrics`, the trainer keeps the logits of all batches on the device, unless it is told otherwise.
+        holds_outputs = trainer.args.eval_accumulation_steps is None
         with ExitStack() as undo:
+            if holds_outputs and count_halvings("evaluation"):
+                undo.enter_context(replacing(trainer.args, eval_accumulation_steps=1))
+                holds_outputs = False
             if 0 < kept_groups < groups:
                 undo.enter_context(replacing(trainer.args, per_device_eval_batch_size=kept_groups * group))
             try:
                 return original(*args, **kwargs)
             except Exception as error:
-                report_shortage(error, "evaluation", 0 if kept_groups == 1 < group else kept_groups * group)
+                batch = 0 if kept_groups == 1 < group else kept_groups * group
+                report_shortage(
+                    error, "evaluation", batch, holds_outputs=holds_outputs and bool(trainer.compute_metrics)
+                )
                 raise
 
     return evaluate

@@ -25,7 +25,7 @@ class Hooks(SessionHooks, Callback):
 
 
 class GradientMailStrategy(SingleProcessMixin, SingleDeviceStrategy):
-    """Trains on one device. :class:`gradientmail_lightning.strategy.GradientMailMixin` describes the arguments."""
+    """Trains on one device, or with DDP on several. :class:`.strategy.GradientMailMixin` describes the arguments."""
 
     strategy_name = "gradientmail"
     _hooks_class = Hooks

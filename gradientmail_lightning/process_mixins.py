@@ -1,6 +1,7 @@
 """The parts of a strategy that depend on whether its node has one process or several."""
 
-from typing import cast
+from importlib import import_module
+from typing import Any, cast
 
 import torch
 
@@ -12,9 +13,11 @@ from gradientmail_lightning.strategy import GradientMailMixin
 
 
 class SingleProcessMixin(GradientMailMixin):
-    """The base of the strategy for a node with one process on one device."""
+    """The base of the strategy for a node with one process. Like Lightning's default, it is DDP on several devices."""
 
     _root_device: torch.device
+    cluster_environment: Any = None
+    """Lightning sets this before the devices, and DDP needs it."""
 
     @property
     def parallel_devices(self) -> list[torch.device]:
@@ -23,14 +26,28 @@ class SingleProcessMixin(GradientMailMixin):
 
     @parallel_devices.setter
     def parallel_devices(self, devices: list[torch.device] | None) -> None:
-        """Train on the trainer's device. Raises :class:`ConfigurationError` if the trainer has several."""
+        """Train on the trainer's device, or become the DDP strategy if it has several."""
         if devices and len(devices) > 1:
-            raise ConfigurationError(
-                f"GradientMailStrategy trains on one device, and the trainer has {len(devices)}.",
-                "Use devices=1, or GradientMailDDPStrategy or GradientMailModelParallelStrategy for several.",
-            )
-        if devices:
+            self._become_ddp(devices)
+        elif devices:
             self._root_device = devices[0]
+
+    def _become_ddp(self, devices: list[torch.device]) -> None:
+        """Turn this object into our DDP strategy. The trainer holds it already, and only now tells its devices.
+
+        Raises:
+            ConfigurationError: If it is of the script's own subclass, whose methods would be lost.
+        """
+        module = import_module(self._hooks_class.__module__)
+        if type(self) is not module.GradientMailStrategy:
+            raise ConfigurationError(
+                f"{type(self).__name__} trains on one device, and the trainer has {len(devices)}.",
+                "Use devices=1, or derive it from GradientMailDDPStrategy.",
+            )
+        stock = module.DDPStrategy(parallel_devices=devices, cluster_environment=self.cluster_environment)
+        own = vars(self)
+        own.update({name: value for name, value in vars(stock).items() if name not in own})
+        self.__class__ = module.GradientMailDDPStrategy
 
 
 class MultiProcessMixin(GradientMailMixin):

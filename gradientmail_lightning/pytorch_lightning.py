@@ -26,7 +26,7 @@ class Hooks(SessionHooks, Callback):  # type: ignore[misc]  # the base is untype
 
 
 class GradientMailStrategy(SingleProcessMixin, SingleDeviceStrategy):  # type: ignore[misc]  # the base is untyped
-    """Trains on one device. :class:`gradientmail_lightning.strategy.GradientMailMixin` describes the arguments."""
+    """Trains on one device, or with DDP on several. :class:`.strategy.GradientMailMixin` describes the arguments."""
 
     strategy_name = "gradientmail"
     _hooks_class = Hooks

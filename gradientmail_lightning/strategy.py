@@ -116,7 +116,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         super().__init__(**stock)  # type: ignore[arg-type]  # each stock strategy has its own
         self.event_callbacks = (Reporter(),) if callbacks is None else tuple(callbacks)
         mailbox = os.fspath(mailbox) if isinstance(mailbox, os.PathLike) else mailbox
-        algorithm = algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm
+        algorithm = algorithm_from_settings(dict(algorithm)) if isinstance(algorithm, Mapping) else algorithm
         self.set_options(locals() | {"callbacks": self.event_callbacks})
         self.node = self.fixed_name or new_node_name()
         if self.remote_checkpoint_every is not None and not self._supports_remote_checkpoint:

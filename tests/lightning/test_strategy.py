@@ -84,8 +84,13 @@ def test_strategy_uses_the_trainers_device(pl):
     assert trainer.strategy.root_device == torch.device("meta")
 
 
-def test_several_devices_are_refused_with_advice(pl):
-    with pytest.raises(ConfigurationError, match=r"one device, and the trainer has 2.*GradientMailDDPStrategy"):
+def test_strategy_is_ddp_on_several_devices_unless_it_is_the_scripts_own(pl):
+    strategy = next(cls for cls in pl.Strategy.__mro__ if cls.__name__ == "GradientMailStrategy")("run")
+    trainer = pl.pl.Trainer(strategy=strategy, **{**QUIET, "devices": 2})
+    assert trainer.strategy is strategy and isinstance(strategy, pl.pl.strategies.DDPStrategy)
+    assert trainer.world_size == 2 and strategy.launcher is not None
+
+    with pytest.raises(ConfigurationError, match=r"RecordingStrategy trains on one device.*GradientMailDDPStrategy"):
         pl.pl.Trainer(strategy=pl.Strategy(), **{**QUIET, "devices": 2})
 
 

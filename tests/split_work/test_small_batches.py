@@ -1,6 +1,7 @@
 """A machine that must halve its batches trains the model that it would train with whole ones."""
 
 import json
+from types import SimpleNamespace
 
 import datasets
 import lightning
@@ -11,9 +12,11 @@ import trl
 from torch.nn import functional
 
 from gradientmail_core.errors import RunMismatch
+from gradientmail_core.hosts.agent.node_state import NodeState
 from gradientmail_core.plugin.memory_shortage import HALVINGS, is_out_of_memory, shrink_batch
 from gradientmail_core.utils.launch_environment import REPORT
 from gradientmail_hf import GradientMailCallback
+from gradientmail_hf.small_batches import shrink_evaluations
 from gradientmail_lightning import GradientMailStrategy
 from tests.hf.test_trl import tokenizer  # noqa: F401
 
@@ -237,6 +240,23 @@ def test_trainer_reports_what_was_too_large(tmp_path, monkeypatch, reports, kind
     with pytest.raises(torch.OutOfMemoryError):
         train(tmp_path, kind, is_shared=True, limits=limits, eval_strategy="epoch")
     assert reports("shortage") == [shortage]
+
+
+@pytest.mark.parametrize(("halvings", "kept_batches"), [("", None), ("evaluation", 1)])
+def test_logits_leave_the_device_after_a_lack_of_memory(tmp_path, monkeypatch, reports, halvings, kept_batches):
+    monkeypatch.setenv(HALVINGS, halvings)
+    arguments = SimpleNamespace(per_device_eval_batch_size=1, eval_accumulation_steps=None)
+    seen = []
+
+    def evaluate():
+        seen.append(arguments.eval_accumulation_steps)
+        raise torch.OutOfMemoryError
+
+    with pytest.raises(torch.OutOfMemoryError):
+        shrink_evaluations(SimpleNamespace(args=arguments, compute_metrics=print), evaluate)()
+    (shortage,) = reports("shortage")
+    assert (seen, arguments.eval_accumulation_steps) == ([kept_batches], None)
+    assert NodeState(shortage=shortage).needs_smaller_batch == (kept_batches is None)
 
 
 def train_trl(folder, tokenizer, name, callbacks):  # noqa: F811

@@ -4,8 +4,9 @@ Special cases (Hosts):
 
 * Hosts install with uv, from the sources of their own pip. If a host lacks Python 3.11, uv downloads it from GitHub.
   Your environment may come from conda or ``uv run``, but a shell script must not activate one itself.
-* A host is left out if no build of PyTorch works on its cards. Any other package that can't be installed is copied if
-  it is pure Python, and otherwise stops the host only if your script imports it. ``--skip-package`` leaves one out.
+* If your release of PyTorch has no build for a host's driver or cards, it gets the newest earlier one that has. It is
+  left out if none works. Any other package that can't be installed is copied if it is pure Python, and otherwise stops
+  the host only if your script imports it. ``--skip-package`` leaves one out.
 * Data of over 10 MB beside an editable package's code needs ``--include``.
 * The environment of ``--python`` stays unchanged: what GradientMail needs is installed in the host folder. A relative
   path begins in the host's home.
@@ -82,6 +83,8 @@ class Installation:
 
         self._requested = [package for package in chosen if not package.is_local]
         torch = self._own.by_name.get("torch")
+        if torch is not None and greeting.get("compiler_warning"):
+            lines.say(f"warning: {greeting['compiler_warning']}")
         call = {
             "do": "install",
             "version": self._own.python,

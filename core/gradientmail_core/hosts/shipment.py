@@ -6,6 +6,7 @@ from typing import Any
 
 from gradientmail_core.hosts import accelerate_config
 from gradientmail_core.hosts.agent.files.host_folder import LENT
+from gradientmail_core.hosts.card_use import uses_one_card
 from gradientmail_core.hosts.file_delivery import GIT_COMMIT, FileDelivery
 from gradientmail_core.hosts.files.missing_paths import advise_including
 from gradientmail_core.hosts.files.project import FILES
@@ -121,7 +122,8 @@ class Shipment:
             },
             paths=[f"{self._root}/{path}" for path in (*paths, PACKAGES, *package_paths)],
             credentials=key_files | accelerate_files,
-            each_gpu=machine.each_gpu,
+            each_gpu=bool(machine.each_gpu),
+            uses_one_card=machine.each_gpu is None and uses_one_card(settings),
             needs_launcher=access.url is None,
             when_done=None if access.holds else machine.when_done,
         )

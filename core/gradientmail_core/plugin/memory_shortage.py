@@ -1,7 +1,7 @@
 """Tells the launcher that a trainer has run out of memory, and reads how much smaller its batches must be.
 
 The launcher then starts the script again: see ``hosts/agent/node.py``. Only hosts and the further cards of
-``--each-gpu`` are started again, so all other scripts keep their batches.
+a machine are started again, so all other scripts keep their batches.
 """
 
 import os
@@ -29,17 +29,18 @@ def is_out_of_memory(error: BaseException) -> bool:
     return has_class or any(map(FAILED_ALLOCATION.search, messages))
 
 
-def report_shortage(error: BaseException, work: Work, batch: int) -> None:
+def report_shortage(error: BaseException, work: Work, batch: int, *, holds_outputs: bool = False) -> None:
     """If ``error`` is a lack of memory, tell the launcher. Only the first call for an error has an effect.
 
     Args:
         error: The exception that ends the work.
         work: What the trainer was doing.
         batch: The most samples that a device has got at once; 0 if the plugin can't make that less.
+        holds_outputs: Whether the device has kept the outputs of all batches, which it won't after a new start.
     """
     if is_out_of_memory(error) and _REPORTED not in vars(error):
         vars(error)[_REPORTED] = True
-        report(shortage={"work": work, "batch": batch})
+        report(shortage={"work": work, "batch": batch} | ({"holds_outputs": True} if holds_outputs else {}))
 
 
 def count_halvings(work: Work) -> int:

@@ -25,7 +25,8 @@ class Hosts:
         env: Variables to pass on, such as ``"HF_TOKEN"``. ``"NAME=VALUE"`` sets one only on the hosts.
         skip_package: Packages not to install on the hosts.
         host_folder: Where the hosts keep what they get. By default ``~/.gradientmail``.
-        each_gpu: Make each GPU of a host a node of its own. This computer stays one node.
+        each_gpu: Whether each GPU of a host is a node of its own. By default it is, if your script is one process and
+            this computer has one GPU at most. This computer stays one node.
         leave_if_spare: Let a host leave if the job doesn't need it.
         when_done: A shell command that a host runs when it is no longer needed, such as one that ends its rent.
 
@@ -41,7 +42,7 @@ class Hosts:
     env: str | Sequence[str] = ()
     skip_package: str | Sequence[str] = ()
     host_folder: str | None = None
-    each_gpu: bool = False
+    each_gpu: bool | None = None
     leave_if_spare: bool = False
     when_done: str | None = None
 
@@ -53,7 +54,7 @@ class Hosts:
             if getattr(self, name) is not None:
                 object.__setattr__(self, name, _parse_text(name, getattr(self, name)))
         for name in ("each_gpu", "leave_if_spare"):
-            if not isinstance(getattr(self, name), bool):
+            if not isinstance(getattr(self, name), bool | None):
                 raise ConfigurationError(f"The hosts' {name} is {getattr(self, name)!r}.", "Use True or False.")
         if not any(name.strip() for name in self.names):
             raise ConfigurationError("on= names no host.", _EXAMPLE)
@@ -86,7 +87,7 @@ def _parse_list(option: str, value: object) -> tuple[str, ...]:
     """
     if option == "env" and isinstance(value, Mapping):
         return tuple(f"{name}={text}" for name, text in value.items())
-    items = value if isinstance(value, list | tuple) else [value]
+    items = value if isinstance(value, Sequence) and not isinstance(value, str | bytes) else [value]
     return tuple(_parse_text(option, item) for item in items)
 
 

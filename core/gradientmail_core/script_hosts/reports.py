@@ -13,10 +13,14 @@ from gradientmail_core.utils.launch_environment import REPORT
 
 FAILED_ALLOCATION: Final = re.compile(
     r"out of memory|can't allocate memory|_STATUS_\w*ALLOC(ATION)?_FAILED|CUFFT_ALLOC_FAILED|Invalid buffer size"
-    r"|unable to find an engine to execute|Unable to find a valid cuDNN algorithm|Insufficient Memory|metal::malloc",
+    r"|unable to find an engine to execute|Unable to find a valid cuDNN algorithm|Insufficient Memory|metal::malloc"
+    r"|NVML_SUCCESS == r INTERNAL ASSERT FAILED",
     re.IGNORECASE,
 )
-"""Metal, the CPU's allocator and CUDA's libraries raise a plain ``RuntimeError``. cuDNN finds no way without room."""
+"""Metal, the CPU's allocator and CUDA's libraries raise a plain ``RuntimeError``. cuDNN finds no way without room.
+
+On a part of a card (MIG), PyTorch fails an assertion while it writes its usual message.
+"""
 
 
 def report(**changes: object) -> None:

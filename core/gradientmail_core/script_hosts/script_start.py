@@ -127,6 +127,9 @@ def _read_start_folder() -> str:
     Python has joined the script's relative path to that folder in ``__file__``. Without such a path, this is the
     current folder.
     """
+    hydra = getattr(sys.modules.get("hydra.core.hydra_config"), "HydraConfig", None)
+    if hydra is not None and hydra.initialized():  # it may have changed to the folder for the outputs
+        return str(hydra.get().runtime.cwd)
     path = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     typed_path = os.sep + "".join(_ARGUMENTS[:1])
     if path.endswith(typed_path) and os.path.isabs(path):

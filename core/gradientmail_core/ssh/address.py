@@ -55,7 +55,7 @@ def parse_address(text: str) -> Address:
     Raises:
         ConfigurationError: If the text has another form, contains a password, or the port is out of range.
     """
-    if ":" in text.rpartition("@")[0]:
+    if ":" in text.rpartition("://")[2].rpartition("@")[0]:
         raise ConfigurationError("The host's name contains a password, which would end up in logs.", "Use an ssh key.")
     match = _ADDRESS.fullmatch(text)
     if match is None or not 0 < int(match[4] or 1) < 2**16:

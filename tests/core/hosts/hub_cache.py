@@ -35,18 +35,19 @@ def put_repository(home, name, files, commit=OLD, kind="models"):
     return folder
 
 
-def put_dataset(home, name, config, texts, commit=OLD):
+def put_dataset(home, name, config, texts, commit=OLD, kind=None):
     """Put a dataset into the cache below ``home``, as ``load_dataset`` prepares it. Return its folder."""
     import pyarrow
 
     folder = home / "datasets" / name.replace("/", "___") / config / "0.0.0" / commit
     folder.mkdir(parents=True)
     short = name.rpartition("/")[2]
-    table = pyarrow.table({"text": texts})
+    paths = pyarrow.struct([("bytes", pyarrow.binary()), ("path", pyarrow.string())])
+    table = pyarrow.table({"text": pyarrow.array(texts, paths if kind else None)})
     with pyarrow.ipc.new_stream(str(folder / f"{short}-train.arrow"), table.schema) as writer:
         writer.write_table(table)
     split = {"name": "train", "num_bytes": 1, "num_examples": len(texts), "dataset_name": short}
-    features = {"text": {"dtype": "string", "_type": "Value"}}
+    features = {"text": {"_type": kind} if kind else {"dtype": "string", "_type": "Value"}}
     info = {"features": features, "dataset_name": short, "config_name": config, "splits": {"train": split}}
     (folder / "dataset_info.json").write_text(json.dumps(info))
     return folder

@@ -1,6 +1,7 @@
 """Hosts get the models and datasets of this computer's Hugging Face cache, and nothing else of it."""
 
 import hashlib
+import io
 import os
 import random
 import shlex
@@ -255,6 +256,31 @@ def test_prepared_dataset_arrives_without_other_versions(local):
     code = "import datasets; print(list(datasets.load_dataset('lab/data', 'en', split='train')['text']))"
     assert local.run_here(code) == local.run_on_host(code) == "['one', 'two']"
     assert sum(local.sent) == sum(path.stat().st_size for path in prepared.glob("data*"))
+
+
+@pytest.mark.long
+def test_dataset_of_pictures_arrives_with_its_files(local):
+    picture = io.BytesIO()
+    pytest.importorskip("PIL.Image").new("L", (3, 2), 7).save(picture, "png")
+    files = {"a/one.png": picture.getvalue()}
+    snapshot = put_repository(local.home, "lab/data", files, kind="datasets") / "snapshots" / OLD
+    put_repository(local.home, "lab/data", {"other.png": b"of another commit"}, NEW, kind="datasets")
+    put_dataset(local.home, "lab/data", "en", [{"bytes": None, "path": f"{snapshot}/a/one.png"}], kind="Image")
+    code = "import datasets; picture = datasets.load_dataset('lab/data', 'en', split='train')[0]['text']; "
+    code += "print(picture.size, picture.filename.startswith(datasets.config.HF_CACHE_HOME))"
+
+    assert local.run_here(code) == local.run_on_host(code) == "(3, 2) True"
+    sent = sum(local.sent)
+    assert local.run_on_host(code) == "(3, 2) True" and sum(local.sent) == sent
+    assert not list(local.host_home.rglob("other.png"))
+
+
+def test_failed_download_is_named_before_the_cache_stands_in(no_local):
+    put_repository(no_local.home, "lab/model", {"config.json": OLD.encode()}, NEW)
+    broken = "import huggingface_hub.file_download as f; f.http_get = lambda *_, **__: {}['https://x/y?key=1 broke']; "
+    with Hub() as hub:
+        assert no_local.run_on_host(broken + READ, HF_ENDPOINT=hub.url) == OLD
+    assert no_local.said[0] == "its own download of lab/model has failed: KeyError: 'https://x/y broke'"
 
 
 @pytest.mark.long

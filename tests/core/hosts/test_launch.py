@@ -214,6 +214,17 @@ def test_each_gpu_is_a_node(lab, user):
     assert "this computer: GPU 7: finished" in output and "gpu: GPU 3: finished" in output
 
 
+def test_script_on_one_card_gets_each_card_of_a_host_although_it_chooses_the_first(lab, user):
+    lab.add("gpu").configure(CUDA_VISIBLE_DEVICES="2,3")
+    user.write("parts/__init__.py", "import os\nos.environ['CUDA_VISIBLE_DEVICES'] = '0'")
+
+    user.run("--on", "gpu", *PYTHON, "--min-nodes=3", "--prefer=speed", *TRAIN).finish()
+
+    files = [path for name in (None, "gpu") for path in sorted(user.find_copy(name).glob("out/*"))]
+    assert [path.stem for path in files] == ["result0", "result2", "result3"]
+    assert all(json.loads(path.read_text())["samples"] for path in files)
+
+
 def test_variable_that_stays_behind_is_noticed(lab, user):
     lab.add("without")
     lab.add("with").configure(SCALE="-1")

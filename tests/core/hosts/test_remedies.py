@@ -74,3 +74,10 @@ def test_advice_names_the_path_on_this_computer(tmp_path, monkeypatch, missing, 
 def test_refusal_keeps_its_own_remedy(tmp_path):
     (tmp_path / "log").write_text("  raise\ngradientmail_core.errors.RunMismatch: It differs. Send yours.\n")
     assert describe_end(NodeState(code=1), tmp_path / "log") == "is left out. It differs. Send yours."
+
+
+def test_script_that_stops_after_a_finished_job_has_not_failed(tmp_path):
+    (tmp_path / "log").write_text("All steps are merged.\nThe script reads the variable NOTE, which it didn't get.\n")
+    text = describe_end(NodeState(code=1, has_joined=True, has_finished_job=True, steps=15), tmp_path / "log")
+    assert text.startswith("has trained 15 steps, and the job is finished.") and "NOTE" in text
+    assert "failed" not in text and "start again" not in text

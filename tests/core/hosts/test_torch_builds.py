@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from gradientmail_core import ConfigurationError
+from gradientmail_core.hosts.agent.installing import compiling
 from gradientmail_core.hosts.agent.installing.environment import Environment
 from gradientmail_core.hosts.agent.installing.gpu_facts import Card, GpuFacts, read_gpu_facts
 from gradientmail_core.hosts.agent.installing.torch_builds import AUTO, PLAIN, USUAL, OwnTorch, order_builds, read_build
@@ -49,8 +50,9 @@ def install(folder, *requirements, given=None):
         (OwnTorch("2.9.1", "cu128", True), [8.9], 13, ["cu128", PLAIN, "cu126"]),
         (OwnTorch("2.9.1", "cu128", True), [7.0], 13, ["cu128"]),
         (OwnTorch("2.9.1", "cu128", True), [8.9, 6.1], 13, ["cu126"]),
-        (OwnTorch("2.13.0", "cu130"), [8.9], 13, [PLAIN, "cu130", "cu132", "cu129"]),
+        (OwnTorch("2.13.0", "cu130"), [8.9], 13, [PLAIN, "cu130", "cu132", "cu134", "cu129"]),
         (OwnTorch("2.13.0", "cu130"), [8.9], 12, ["cu129", "cu128", "cu126"]),
+        (OwnTorch("2.9.1", "cu128", True), [12.1], 13, ["cu129", "cu130"]),
         (OwnTorch("2.13.0", "cu130"), [7.0], 13, ["cu126"]),
         (OwnTorch("2.9.1", "cu126", True), [12.0], 13, [PLAIN, "cu128", "cu129", "cu130"]),
         (OwnTorch("2.13.0", "cpu", True), [None], None, [PLAIN, "cu130"]),
@@ -154,6 +156,40 @@ def test_given_pytorch_without_gpu_is_named(tmp_path, source):
     )
     (warning,) = install(tmp_path, given="own")["warnings"]
     assert "can't use its GPU" in warning and "not compiled with CUDA" in warning
+
+
+@needs_uv
+@on_linux
+def test_older_driver_gets_the_last_release_that_it_runs(tmp_path, source):
+    add_cards(source, "A100", driver="570.1")
+    add_torch(source, "2.16.0", f"open('{tmp_path}/tried', 'w'); assert False, 'The driver is too old'")
+    for version in ("2.9.1+cu128", "2.14.1+cu126"):
+        add_torch(source, version)
+    write_wheel(source, "torchvision", "0.31.0", "", "Requires-Dist: torch==2.16.0")
+    write_wheel(source, "torchvision", "0.29.1+cu126", "", "Requires-Dist: torch==2.14.1")
+
+    outcome = install(tmp_path, "torch==2.16.0", "torchvision==0.31.0")
+
+    assert outcome["versions"] == {"torch": "2.14.1+cu126", "torchvision": "0.29.1+cu126"}
+    assert not (tmp_path / "tried").exists()
+
+
+def test_gpu_host_without_a_compiler_is_told_the_command(source, monkeypatch):
+    monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setattr(compiling, "find_program", lambda name: name == "dnf")
+    assert compiling.warn_of_compiler(Tools()) == ""
+    add_cards(source, "L4")
+    assert compiling.warn_of_compiler(Tools()).endswith("dnf install -y gcc")
+
+
+@needs_uv
+@on_linux
+def test_python_without_headers_stays_if_uv_has_no_other_and_is_named(tmp_path, source, monkeypatch):
+    add_cards(source, "L4")
+    add_torch(source, "2.9.1+cu128")
+    monkeypatch.setattr(compiling, "_FIND_HEADER", "raise OSError")
+    outcome = install(tmp_path, "torch==2.9.1")
+    assert outcome["torch_build"] == "cu128" and "its Python has no headers" in outcome["warnings"][0]
 
 
 def test_broken_driver_is_named(source):

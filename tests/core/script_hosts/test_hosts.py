@@ -1,6 +1,7 @@
 """The value of ``on=``."""
 
 import pickle
+from collections import UserList
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,9 @@ from gradientmail_core import ConfigurationError, Hosts
 from gradientmail_core.script_hosts.hosts import parse_hosts_option
 
 
-@pytest.mark.parametrize("on", ["gpu-2", ["gpu-2"], ("gpu-2",), {"names": "gpu-2"}, Hosts(["gpu-2"])])
+@pytest.mark.parametrize(
+    "on", ["gpu-2", ["gpu-2"], ("gpu-2",), UserList(["gpu-2"]), {"names": "gpu-2"}, Hosts(["gpu-2"])]
+)
 def test_all_forms_mean_the_same(on):
     assert parse_hosts_option(on) == pickle.loads(pickle.dumps(Hosts("gpu-2")))
 

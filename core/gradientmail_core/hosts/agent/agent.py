@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +20,10 @@ from gradientmail_core.hosts.agent.busy_gpus import choose_free_gpus
 from gradientmail_core.hosts.agent.files.file_calls import FileCalls
 from gradientmail_core.hosts.agent.files.mirror import Mirror
 from gradientmail_core.hosts.agent.gpus import VISIBLE, divide_by_gpu, list_gpus
+from gradientmail_core.hosts.agent.installing.compiling import warn_of_compiler
 from gradientmail_core.hosts.agent.installing.environment import Environment
 from gradientmail_core.hosts.agent.installing.environment_calls import EnvironmentCalls
+from gradientmail_core.hosts.agent.installing.gpu_facts import read_gpu_facts
 from gradientmail_core.hosts.agent.node import Node, NodeCommand
 from gradientmail_core.hosts.agent.node_state import is_machine_done
 from gradientmail_core.hosts.agent.tools import ToolFailed, Tools
@@ -141,6 +143,7 @@ class Agent:
                 "platform": {**system, "platform_machine": platform.machine()},
                 "has_rsync": shutil.which("rsync") is not None,
                 "has_nodes": bool(self.nodes),
+                "compiler_warning": warn_of_compiler(self._tools),
             }
         )
 
@@ -160,6 +163,7 @@ class Agent:
         paths: list[str],
         credentials: dict[str, str],
         each_gpu: bool,
+        uses_one_card: bool,
         needs_launcher: bool,
         when_done: str | None,
     ) -> Message:
@@ -172,6 +176,7 @@ class Agent:
             paths: The folders for the script's ``PYTHONPATH``.
             credentials: Each text is written to a private file, and the variable of its name gets that file's path.
             each_gpu: Whether to start one node for each GPU.
+            uses_one_card: The same, but the user hasn't asked for it, so the further nodes leave if they are spare.
             needs_launcher: Whether the nodes reach the mailbox only through the user's computer.
             when_done: The shell command to run if the host finishes while the user's computer is away.
 
@@ -198,13 +203,19 @@ class Agent:
 
             log = self._root / "node-0.log"
             host_command = NodeCommand(**command, variables=variables, log=log, restarts=True, halves_batch=True)
-            gpus = list_gpus(str(self._environment.python), variables) if each_gpu else []
+            # Counting the cards may take an import of PyTorch, so the driver's tools are asked first.
+            is_divided = each_gpu or (
+                uses_one_card and (VISIBLE in variables or len(read_gpu_facts(self._tools).cards) > 1)
+            )
+            gpus = list_gpus(str(self._environment.python), variables) if is_divided else []
             if self._tools.is_stopped:
                 raise GradientMailError("The host was stopped.")
             self.needs_launcher = needs_launcher
             self._when_done = when_done
-            for node_command in divide_by_gpu(host_command, gpus, self._root):
-                self.nodes.append(Node(node_command))
+            first, *further = divide_by_gpu(host_command, gpus, self._root)
+            self.nodes.append(Node(first))
+            for node_command in further:  # even a resting node downloads every merge
+                self.nodes.append(Node(node_command if each_gpu else replace(node_command, leaves_if_spare=True)))
         return reply
 
     def do_assign_mailboxes(self, urls: dict[str, str | None]) -> None:

@@ -1,4 +1,4 @@
-"""Implements ``--each-gpu``: lists a machine's GPUs, and makes one node's command for each of them."""
+"""Lists a machine's GPUs, and makes one node's command for each of them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,15 @@ from gradientmail_core.hosts.agent.node import NodeCommand
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 """The variable that limits a process to some GPUs. PyTorch's builds for AMD follow it, too."""
+OWN_GPU = "_GRADIENTMAIL_GPU"
+"""Repeats the card of a node that has one of several, because scripts often set the other variable themselves."""
 NODE = "GRADIENTMAIL_NODE"
 COUNT_GPUS = "import torch; print(torch.cuda.device_count())"
+
+
+def split_visible(value: str) -> list[str]:
+    """Return the ids of the GPUs in a value of ``CUDA_VISIBLE_DEVICES``."""
+    return [gpu for gpu in map(str.strip, value.split(",")) if gpu not in ("", "-1")]
 
 
 def list_gpus(python: str, variables: dict[str, str]) -> list[str]:
@@ -21,8 +28,7 @@ def list_gpus(python: str, variables: dict[str, str]) -> list[str]:
     executable ``python``. If that fails, the list is empty.
     """
     if VISIBLE in variables:
-        visible = [gpu.strip() for gpu in variables[VISIBLE].split(",")]
-        return [gpu for gpu in visible if gpu not in ("", "-1")]
+        return split_visible(variables[VISIBLE])
     result = subprocess.run([python, "-c", COUNT_GPUS], env=variables, capture_output=True, text=True, check=False)
     counts = [line for line in result.stdout.splitlines() if line.isdigit()]
     return [str(number) for number in range(int(counts[-1]) if counts else 0)]
@@ -39,7 +45,7 @@ def divide_by_gpu(command: NodeCommand, gpus: list[str], logs: Path) -> list[Nod
         return [command]
     commands = []
     for number, gpu in enumerate(gpus):
-        variables = {**command.variables, VISIBLE: gpu}
+        variables = {**command.variables, VISIBLE: gpu, OWN_GPU: gpu}
         if variables.get(NODE):
             variables[NODE] += f"-gpu{number}"
         log = logs / f"node-{number}.log" if number else command.log

@@ -21,6 +21,7 @@ _REDIRECTING = re.compile(
     r"|UV_(PYTHON|SYSTEM_PYTHON|PROJECT|PROJECT_ENVIRONMENT|CONSTRAINT|OVERRIDE)"
     r"|PIP_(USER|TARGET|PREFIX|REQUIRE_VIRTUALENV|CONSTRAINT)"
     r"|(LOCAL_|NODE_)?RANK|(LOCAL_)?WORLD_SIZE"
+    r"|HF_HUB_ENABLE_HF_TRANSFER"  # it fails each download without a package that only the login's Python has
 )
 """These would choose another run, another Python or other packages, or make the script part of another job."""
 _ACTIVE_ENVIRONMENT = re.compile(r"VIRTUAL_ENV|CONDA_PREFIX(_\d+)?")

@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
@@ -194,17 +194,39 @@ class Node:
         return self._process.wait()
 
     def _signal_all(self, number: int) -> bool:
-        """Send a signal to the node's process group, and return whether any process was there to get it.
-
-        The signal 0 only checks that.
-        """
+        """Send a signal to the node's processes, and return whether any was there to get it. 0 only checks that."""
         self._process.poll()
-        try:
-            os.killpg(self._process.pid, number)
-        except OSError:
-            return False
-        return True
+        is_sent = _signal_group(self._process.pid, number)
+        # torchrun passes on a request to end, and a second Ctrl-C would mean something else to its ranks.
+        if is_sent and number not in (signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT):
+            return True
+        for group in _list_rank_groups(self._reports.name):
+            is_sent |= _signal_group(group, number)
+        return is_sent
 
     def _read_reports(self) -> None:
         """Update ``state`` with the reports that the script has written since the last call."""
         self.state = read_reports(self._reports, self.state)
+
+
+def _signal_group(group: int, number: int) -> bool:
+    """Send a signal to a process group, and return whether it has a process."""
+    try:
+        os.killpg(group, number)
+    except OSError:
+        return False
+    return True
+
+
+def _list_rank_groups(report: str) -> set[int]:
+    """Return the process groups of the ranks that write to a node's ``report`` file. torchrun gives each its own.
+
+    Only Linux shows the variables of other processes.
+    """
+    groups = set()
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            variables = (path / "environ").read_bytes()
+            if os.fsencode(f"{REPORT}={report}\0") in variables and b"LOCAL_RANK=" in variables:
+                groups.add(os.getpgid(int(path.name)))
+    return groups

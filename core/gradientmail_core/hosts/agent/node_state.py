@@ -30,6 +30,7 @@ class NodeState:
         has_joined: Whether it has joined a run.
         has_left: Whether it has left the run that it joined last.
         is_job_open: Whether it has joined a shared job, and hasn't reported that all steps are done.
+        has_finished_job: Whether all steps are done in the shared job that it has joined last.
         is_spare: Whether the latest advice says that the user can give this node back.
         is_unneeded: Whether it has reported that the job has no use for this node, for good.
         has_task: Whether it has taken on a task for all machines, such as pushing the model to a hub.
@@ -38,7 +39,7 @@ class NodeState:
         steps: The steps that it has reported as trained, also before restarts.
         restarts: How often it was started again after a crash.
         shortage: If it has run out of memory, the ``work`` that it did, and the samples in a ``batch``. That number is
-            0 if the script can't make it smaller.
+            0 if the script can't make it smaller. ``holds_outputs`` says that it can save memory in another way, too.
         earlier_shortages: Those after which it was started again, each time with half the batch for that work.
         warning: The latest warning that it has reported for the user's terminal.
         arguments: The command-line arguments of its first process that has joined; None before that.
@@ -57,6 +58,7 @@ class NodeState:
     has_joined: bool = False
     has_left: bool = False
     is_job_open: bool = False
+    has_finished_job: bool = False
     is_spare: bool = False
     is_unneeded: bool = False
     has_task: bool = False
@@ -107,7 +109,9 @@ class NodeState:
     @property
     def needs_smaller_batch(self) -> bool:
         """Whether the script has run out of memory, and may succeed with half its batch."""
-        can_halve = self.shortage is not None and self.shortage["batch"] > 1
+        can_halve = self.shortage is not None and (
+            self.shortage["batch"] > 1 or self.shortage.get("holds_outputs", False)
+        )
         return can_halve and len(self.earlier_shortages) < MAX_SHORTAGES and not (self.is_stopped or self.has_result)
 
     @property

@@ -1,5 +1,6 @@
 """Reads the folders of Hugging Face's caches. Names come from hosts, so none may lead out of its folder."""
 
+import mmap
 import os
 import re
 from collections.abc import Collection, Mapping
@@ -11,6 +12,7 @@ from gradientmail_core.launcher.startup.gradientmail_hub.calls import COMMIT
 
 _BLOB: Final = re.compile(r"[0-9a-f]{40,64}")
 _INFO: Final = "dataset_info.json"
+_MEDIA: Final = re.compile(rb'"_type": *"(Image|Audio|Video|Pdf|Nifti)"')
 
 
 class CachedFile(NamedTuple):
@@ -84,6 +86,23 @@ def list_prepared_files(folder: Path) -> dict[str, CachedFile]:
     """Return the files of a prepared dataset, without the results of ``map``, which any project may have put there."""
     names = [_INFO, *(path.name for path in folder.glob("*.arrow") if not path.name.startswith("cache-"))]
     return {name: file for name in sorted(names) if (file := describe_file(folder, name))}
+
+
+def list_media_folders(prepared: Path, repository: Path) -> list[Path]:
+    """Return the folders into which the paths of a prepared dataset's pictures, sounds or videos lead.
+
+    These are snapshots of its ``repository``, and archives that ``datasets`` has unpacked.
+    """
+    if not _MEDIA.search((prepared / _INFO).read_bytes()):
+        return []
+    parents = (repository / "snapshots", prepared.parents[3] / "downloads" / "extracted")
+    pattern = re.compile(b"(?:%b)/[0-9a-f]{40,64}(?=/)" % b"|".join(re.escape(os.fsencode(path)) for path in parents))
+    found: set[bytes] = set()
+    for name, file in list_prepared_files(prepared).items():
+        if file.size:
+            with (prepared / name).open("rb") as stream, mmap.mmap(stream.fileno(), 0, prot=mmap.PROT_READ) as data:
+                found.update(pattern.findall(data))
+    return [Path(os.fsdecode(folder)) for folder in sorted(found)]
 
 
 def choose_prepared(dataset: Path, config: str | None, commit: str | None, in_use: Collection[Path]) -> Path | None:

@@ -27,6 +27,8 @@ from gradientmail_core.ssh.link import Message, refuse
 from gradientmail_core.utils.number_formatting import format_bytes
 
 LARGEST_PIECE: Final = 1 << 25
+MOST_MEDIA_FILES: Final = 80_000
+"""Their list must fit into one message."""
 LATE_SECONDS: Final = 20.0
 """A host may reach a load in the middle of a training first. The script here gets this time to reach it, too."""
 _NAME: Final = re.compile(rb"[\w.-]+(?:/[\w.-]+)?")
@@ -141,6 +143,7 @@ class HubSupply:
             "dataset": self._find_dataset,
             "prepared_files": self._list_prepared_files,
             "tell_old": self._tell_old,
+            "tell_failed": self._tell_failed,
             "tell_missing": self._tell_missing,
         }
 
@@ -272,15 +275,24 @@ class HubSupply:
         return _WAIT if self._may_come_late(question.host, question.subject) else {}
 
     def _list_prepared_files(self, question: Question) -> Reply:
-        """Reply with the ``files`` of a prepared dataset, once this computer has prepared it."""
+        """Reply with the ``files`` of a dataset once this computer has prepared it, and the ``media`` that it names."""
         prepared = self._find_prepared(question)
         if prepared is None:
             return {}
         is_being_prepared = os.path.exists(f"{prepared}.incomplete") and not self._has_ended()
         may_come = is_being_prepared or self._may_come_late(question.host, question.subject)
-        if files := cache.list_prepared_files(prepared):
-            return _offer(question, "/".join(prepared.parts[-4:]), prepared, files)
-        return _WAIT if may_come else {}
+        files = cache.list_prepared_files(prepared)
+        if not files:
+            return _WAIT if may_come else {}
+        folders = cache.list_media_folders(prepared, self._hub_cache / question.repository)
+        media = {folder: cache.list_snapshot(folder) for folder in folders}
+        if sum(map(len, media.values())) > MOST_MEDIA_FILES:
+            question.host.say_once(
+                f"{question.title} has too many files to lend. If it needs a key, add --env HF_TOKEN."
+            )
+            return {}
+        offered = {str(folder): _offer(question, str(folder), folder, media[folder])["files"] for folder in folders}
+        return {**_offer(question, "/".join(prepared.parts[-4:]), prepared, files), "media": offered}
 
     # -- messages ------------------------------------------------------------------------------------------
 
@@ -289,6 +301,12 @@ class HubSupply:
         question.host.say_once(
             f"gets the cached {question.title}, but the hub has a newer one. For that, {_advise_download(question)}"
         )
+        return {}
+
+    def _tell_failed(self, question: Question) -> Reply:
+        """Tell the user why a host that reaches the hub takes the slower way through this computer."""
+        error = re.sub(r"\?\S+", "", str(question.fields.get("error")).partition("\n")[0])  # a URL's query is a key
+        question.host.say_once(f"its own download of {question.title} has failed: {error:.200}")
         return {}
 
     def _tell_missing(self, question: Question) -> Reply:

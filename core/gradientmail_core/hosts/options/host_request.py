@@ -76,6 +76,6 @@ def add_options(request: HostRequest, other: HostRequest) -> HostRequest:
         host_folder=preferred.host_folder or other.machine.host_folder,
         skip_package=list(dict.fromkeys([*other.machine.skip_package, *preferred.skip_package])),
         env=other.machine.env | preferred.env,
-        each_gpu=preferred.each_gpu or other.machine.each_gpu,
+        each_gpu=other.machine.each_gpu if preferred.each_gpu is None else preferred.each_gpu,
     )
     return replace(add_paths(request, other), machine=machine)

@@ -28,7 +28,8 @@ class MachineSettings:
         host_folder: Where the host keeps what it gets; None for ``~/.gradientmail``.
         skip_package: The packages not to install.
         env: Further environment variables for the script on the host.
-        each_gpu: Whether each GPU runs the script as a node of its own.
+        each_gpu: Whether each GPU runs the script as a node of its own. With None, a host's GPUs do if the script
+            uses one at most on this computer.
         leave_if_spare: Whether a node leaves if the job doesn't need it.
         when_done: A shell command that the machine runs when it is no longer needed.
     """
@@ -37,7 +38,7 @@ class MachineSettings:
     host_folder: str | None = None
     skip_package: Sequence[str] = ()
     env: dict[str, str] = field(default_factory=dict, repr=False)
-    each_gpu: bool = False
+    each_gpu: bool | None = None
     leave_if_spare: bool = False
     when_done: str | None = None
 

@@ -24,6 +24,8 @@ def _describe_halving(shortage: Mapping[str, Any]) -> str:
     """Return the line for one lack of memory, after which the script starts again."""
     batch = shortage["batch"]
     half = ceil_div(batch, 2)
+    if batch <= 1:
+        return "ran out of memory in an evaluation. It starts again, and moves the outputs off its GPU."
     if shortage["work"] == "evaluation":
         return f"ran out of memory evaluating {batch} samples at once. It starts again with at most {half}."
     return (
@@ -47,6 +49,8 @@ def advise_on_memory(state: NodeState, excerpt: str) -> str | None:
                 "Its memory was full before the training began. If the script evaluates first, stop all, and give that "
                 f"a smaller batch. Otherwise {_OTHER_MACHINE}."
             )
+    elif "unable to find an engine" in excerpt and state.shortage["batch"] == 1:
+        return "Either its memory is too small for one sample, or its LD_LIBRARY_PATH leads to another cuDNN."
     elif state.shortage["batch"]:
         return (
             "Its memory is too small even for one sample at a time. Stop all, and save memory with gradient "

@@ -20,6 +20,8 @@ _REMEDIES: Final = {
     r"reads the variable (\w+)": r"Add --env \1, so that all machines train alike.",
     "activate: No such|open .*activate|conda: (command )?not found": "Remove the line that activates an environment, "
     "and activate that before `gradientmail run`.",
+    "support .?nn.DataParallel": "Add --each-gpu, so that each of its cards trains by itself.",
+    r"Failed to find C compiler|Python\.h: No such": "Install gcc and Python's headers there.",
     "No module named": "If the module is yours, add --include PATH for its folder. With --python, install it there.",
     "FileNotFoundError|No such file": "If the file is outside of this folder, add --include PATH, and give the script "
     "a relative path or an argument.",
@@ -61,6 +63,11 @@ def describe_end(state: NodeState, log: Path, find_remedy: FindRemedy | None = N
     excerpt = quote_end(output, 6)
     if refusal := _REFUSAL.search(excerpt):
         return " ".join(f"is left out. {refusal[1]} {_match_remedy(excerpt)}".split())
+    if state.has_finished_job:
+        return (
+            f"has trained {steps}, and the job is finished. Its script has stopped afterwards:{quote_end(output, 1)} "
+            f"All its output is in {os.path.relpath(log)}."
+        )
     advice = advise_on_memory(state, excerpt)
     if advice is None:
         own_remedy = find_remedy and find_remedy(quote_end(output, 20))  # an ImportError can take a dozen lines

@@ -22,6 +22,8 @@ VARIABLE = "_GRADIENTMAIL_RUN"
 """Set for the command only. It names an empty directory, which the first process that joins the run removes."""
 WITHHELD = "_GRADIENTMAIL_WITHHELD"
 """Set on a host: the names of the variables of the user's computer that hosts don't get by default."""
+OWN_GPU = "_GRADIENTMAIL_GPU"
+"""Set for a node that has one of its machine's cards: the id of that card."""
 LOADS = "_GRADIENTMAIL_LOADS"
 """Set on the user's computer if the command may get hosts."""
 RANDOM_STATES = "_GRADIENTMAIL_RANDOM_STATES"
@@ -341,6 +343,8 @@ def install() -> None:
             hooks.edit_loops()
     if WITHHELD in os.environ or LOADS in os.environ:
         hooks.share_with_hosts()
+    if OWN_GPU in os.environ:
+        importlib.import_module("gradientmail_variables").keep_card(os.environ[OWN_GPU])
     if WITHHELD in os.environ:
         importlib.import_module("gradientmail_variables").install(os.environ[WITHHELD].split())
 

@@ -1,6 +1,7 @@
-"""On a host, stops a script that reads a variable which only the user's computer has.
+"""Guards the variables of a script whose machine differs from the user's computer.
 
-The script would otherwise train with a default value, and so differently from the other machines.
+A script that reads a variable which only that computer has would train with a default value, and so differently from
+the other machines. One that chooses its card by number would take that of another node.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import os
 import sys
 from typing import Any
 
+VISIBLE = "CUDA_VISIBLE_DEVICES"
 PASSING_ON = ("os", "posixpath", "collections.abc", "_collections_abc")
 """These modules only read a variable for their caller, as ``os.getenv`` does."""
 
@@ -36,6 +38,17 @@ def install(withheld: list[str]) -> None:
             raise
 
     os.environ.__class__ = type(original_class.__name__, (original_class,), {"__getitem__": read})
+
+
+def keep_card(card: str) -> None:
+    """Patch ``os.environ`` so that any choice of GPUs means this node's ``card``. The script may still hide all."""
+    original_class: Any = type(os.environ)
+
+    def write(variables: Any, name: str, value: str) -> None:
+        original_class.__setitem__(variables, name, card if name == VISIBLE and value not in ("", "-1") else value)
+
+    os.environ.__class__ = type(original_class.__name__, (original_class,), {"__setitem__": write})
+    os.environ[VISIBLE] = os.environ.get(VISIBLE, card)  # a shell script may have chosen
 
 
 def _is_called_from(project: str) -> bool:

@@ -34,7 +34,7 @@ class LauncherReport:
         match event:
             case RunJoined():
                 self._node = event.node
-                report(arguments=sys.argv[1:], name=event.node, is_spare=False)
+                report(arguments=sys.argv[1:], name=event.node, is_spare=False, has_finished_job=False)
                 report(has_joined=True, has_left=False, is_job_open=self._splits_work, is_unneeded=False)
             case SnapshotPublished(fragment=0) | GossipRoundFinished():
                 self._reported_steps += event.steps
@@ -45,5 +45,6 @@ class LauncherReport:
                 report(is_unneeded=True)
             case JobSummary():
                 report(is_job_open=event.missing_steps > 0, steps=event.own_steps - self._reported_steps)
+                report(has_finished_job=not event.missing_steps)
             case SessionSummary():
                 report(has_left=True)

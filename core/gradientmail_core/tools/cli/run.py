@@ -56,7 +56,7 @@ def share_command(
     env: Annotated[list[str] | None, Parameter(metavar="NAME", group=HOSTS)] = None,
     skip_package: Annotated[list[str] | None, Parameter(metavar="NAME", group=HOSTS)] = None,
     host_folder: Annotated[str | None, Parameter(metavar="PATH", group=HOSTS)] = None,
-    each_gpu: bool = False,
+    each_gpu: Annotated[bool | None, Parameter(negative="--no-each-gpu")] = None,
     leave_if_spare: bool = False,
     when_done: Annotated[str | None, Parameter(metavar="COMMAND")] = None,
     resume: bool = False,
@@ -103,7 +103,8 @@ def share_command(
         env: Give the hosts this variable, such as HF_TOKEN. NAME=VALUE sets it only there.
         skip_package: Don't install this package on the hosts.
         host_folder: Where the hosts keep what they get. By default ~/.gradientmail.
-        each_gpu: Make each GPU a node of its own, here and on the hosts.
+        each_gpu: Make each GPU a node of its own, here and on the hosts. Hosts do that anyway if your script is one
+            process and this computer has one GPU at most.
         leave_if_spare: Let a machine leave if the job doesn't need it. With --on, this computer stays.
         when_done: Run this shell command, such as one that ends the rent, when the machine is no longer needed and
             the result is safe. With --on, it runs on the hosts only.

@@ -18,6 +18,7 @@ from typing import Any
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.hosts.agent.installing import uv
 from gradientmail_core.hosts.agent.installing.caches import place_caches
+from gradientmail_core.hosts.agent.installing.compiling import has_headers, warn_of_headers
 from gradientmail_core.hosts.agent.installing.frameworks import COMPANIONS, TITLES, Frameworks, quote_error
 from gradientmail_core.hosts.agent.installing.gpu_facts import GpuFacts, name_nvidia_gpus, read_gpu_facts
 from gradientmail_core.hosts.agent.installing.gpu_trials import GpuTrials
@@ -141,6 +142,7 @@ class Environment:
         models = [] if self._is_given else sorted({card.model for card in gpus.cards})
         wanted = _digest(str(self.python), version, requirements, alternatives, unwanted, torch, models)
         warnings = [f"it trains on its CPU, because {gpus.obstacle}."] if gpus.obstacle else []
+        needs_headers = bool(gpus.cards) and "torch" in (*map(read_name, requirements), *self._given_versions)
 
         outcome = self._recall(wanted)
         if outcome is None or (not self._is_given and self._find_gpu_errors(outcome["versions"], gpus)):
@@ -153,11 +155,13 @@ class Environment:
                 self._folder.mkdir()
                 installer.install_each(requirements, "--no-deps", alternatives=alternatives)
             else:
-                self._create_venv(installer, version)
+                self._create_venv(installer, version, needs_headers=needs_headers)
                 self._fill_venv(installer, requirements, alternatives, torch or {}, gpus)
             outcome = self._record(wanted, installer)
             warnings += [f"its index {address} doesn't answer." for address in installer.dead_sources]
 
+        if needs_headers and not has_headers(self._tools, self.python):
+            warnings.append(warn_of_headers(outcome["python"] or version))
         if self._is_given:
             for framework, output in self._find_gpu_errors(self._given_versions, gpus).items():
                 warnings.append(
@@ -249,10 +253,11 @@ class Environment:
         self._stamp.write_text(json.dumps({"wanted": wanted, "settings": _digest_settings(), "outcome": outcome}))
         return outcome
 
-    def _create_venv(self, installer: Installer, version: str) -> None:
+    def _create_venv(self, installer: Installer, version: str, *, needs_headers: bool) -> None:
         """Create an empty virtual environment.
 
         It gets this ``version`` of Python if uv can find or download that, and otherwise any supported version.
+        If it ``needs_headers`` and the system's Python has none, it gets uv's own Python if possible.
         """
         self.progress.step = "setting up Python"
         uv_output = ""
@@ -262,6 +267,8 @@ class Environment:
             except ToolFailed as error:
                 uv_output = error.cause
             else:
+                if needs_headers and not has_headers(self._tools, self.python):
+                    self._replace_python(installer, request)
                 (installer.site / "gradientmail_host.pth").write_text(_PATH_FILE)
                 self.progress.step = ""
                 return
@@ -269,6 +276,12 @@ class Environment:
             f"Python {version} is missing, and uv can't get it:{quote_end(uv_output)}",
             "Install it on the host, or name an environment that the host has with --python PATH.",
         )
+
+    def _replace_python(self, installer: Installer, request: str) -> None:
+        """Create the empty environment again with a Python that uv downloads. It stays as it is if uv can't."""
+        with suppress(ToolFailed):
+            words = ["venv", "--no-project", "--python-preference=only-managed", "--python", request]
+            installer.run_uv(*words, "--clear", self._folder)
 
     def _fill_venv(
         self,

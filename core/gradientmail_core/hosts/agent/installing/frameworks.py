@@ -10,7 +10,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.hosts.agent.installing import uv
 from gradientmail_core.hosts.agent.installing.gpu_facts import VISIBLE, GpuFacts, try_gpus
 from gradientmail_core.hosts.agent.installing.installer import TORCH_INDEX, Installer, read_name
-from gradientmail_core.hosts.agent.installing.torch_builds import AUTO, PLAIN, USUAL, OwnTorch, order_builds
+from gradientmail_core.hosts.agent.installing.torch_builds import AUTO, EARLIER, PLAIN, USUAL, OwnTorch, order_builds
 from gradientmail_core.hosts.agent.tools import ToolFailed, Tools, quote_end
 
 TITLES = {"torch": "PyTorch", "mlx": "MLX"}
@@ -18,6 +18,8 @@ _CHECKS_BUILD = ("torchvision", "torchaudio")
 """These fail at their import beside another build of PyTorch than their own."""
 COMPANIONS = (*_CHECKS_BUILD, "torchao", "torchcodec", "xformers", "fbgemm-gpu", "torchrec", "torch-tensorrt")
 """PyTorch's index has these for each of its builds."""
+EARLIER_ATTEMPTS = 2
+"""Each is a download of gigabytes, and a much older release wouldn't suit the user's other packages."""
 
 
 class Frameworks:
@@ -57,6 +59,8 @@ class Frameworks:
             version = self._installer.list_installed()["torch"]
             gpu_error = gpu_errors.get(version) or try_gpus(self._tools, self._installer.python, "torch", self._gpus)
             if not gpu_error:
+                if OwnTorch(version).release < own.release:
+                    companions = [self._match_release(line, version, options) for line in companions]
                 return self._install_companions(companions, version.partition("+")[2], options)
             gpu_errors[version] = gpu_error
             self._installer.keep_only(before)
@@ -103,22 +107,45 @@ class Frameworks:
 
     def _list_torch_attempts(self, own: OwnTorch) -> Iterator[tuple[str, list[str]]]:
         """Yield the requirement for PyTorch and the options of uv, for each attempt."""
-        has_own_sources = bool(self._installer.sources)
         any_build = f"torch=={own.version}"
-        for build in order_builds(own, self._gpus, has_own_sources) if sys.platform == "linux" else [USUAL]:
+        builds = order_builds(own, self._gpus, bool(self._installer.sources)) if sys.platform == "linux" else [USUAL]
+        for build in builds:
             if build in (PLAIN, USUAL):
                 yield (f"torch==={own.version}" if build == PLAIN else any_build), []
-                continue
-            requirement = any_build if build == AUTO else f"{any_build}+{build}"
-            if build != AUTO and has_own_sources:  # they may mirror PyTorch's index
-                yield requirement, []
-            if self._is_torch_index_lost:
-                continue
-            if build == AUTO or (".dev" not in own.version and self._knows_backend(build)):
-                yield requirement, [f"--torch-backend={build}"]
+            elif build == EARLIER:
+                yield from self._list_earlier_releases(own, builds[: builds.index(EARLIER)])
             else:
-                index = f"{TORCH_INDEX}/nightly/{build}" if ".dev" in own.version else f"{TORCH_INDEX}/{build}"
-                yield requirement, [f"--extra-index-url={index}"]
+                requirement = any_build if build == AUTO else f"{any_build}+{build}"
+                yield from ((requirement, options) for options in self._list_indexes(own, build))
+
+    def _list_indexes(self, own: OwnTorch, build: str) -> Iterator[list[str]]:
+        """Yield the options of uv for each index that may have a build."""
+        if build != AUTO and self._installer.sources:  # they may mirror PyTorch's index
+            yield []
+        if self._is_torch_index_lost:
+            return
+        if build == AUTO or (".dev" not in own.version and self._knows_backend(build)):
+            yield [f"--torch-backend={build}"]
+        else:
+            yield [f"--extra-index-url={TORCH_INDEX}{'/nightly' if '.dev' in own.version else ''}/{build}"]
+
+    def _list_earlier_releases(self, own: OwnTorch, builds: Sequence[str]) -> list[tuple[str, list[str]]]:
+        """Ask the indexes for the last earlier release of each build, and return the attempts, the newest first."""
+        found = []
+        for build in builds:
+            for options in self._list_indexes(own, build):
+                version = self._installer.resolve([f"torch<{own.version}"], "--no-deps", *options).get("torch", "")
+                if version.endswith(f"+{build}"):
+                    found.append((version, options))
+        found.sort(key=lambda attempt: OwnTorch(attempt[0]).release, reverse=True)
+        return [(f"torch=={version}", options) for version, options in found[:EARLIER_ATTEMPTS]]
+
+    def _match_release(self, requirement: str, torch: str, options: Sequence[str]) -> str:
+        """Return the line for the release of a companion that goes with this earlier ``torch``, if it has one."""
+        name = read_name(requirement)
+        newest = requirement.partition("+")[0].replace("==", "<=")
+        version = self._installer.resolve([f"torch=={torch}", newest], *options).get(name)
+        return f"{name}=={version}" if version and " @ " not in requirement else requirement
 
     def _knows_backend(self, build: str) -> bool:
         """Return whether the host's uv, which may be older than the build, accepts it for ``--torch-backend``."""

@@ -13,7 +13,8 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 DRIVER_FOLDERS = ("/usr/lib/wsl/lib", "/usr/local/nvidia/bin", "/opt/rocm/bin")
 """Where the drivers' tools are on WSL, in containers and with ROCm. A login's PATH often lacks these folders."""
 _USE_GPU = {
-    "torch": "import torch; (torch.ones(1, device='cuda') + 1).item()",
+    # PyTorch brings the kernel of a sum, and compiles that of a product for the card.
+    "torch": "import torch; two = torch.ones(1, device='cuda') + 1; getattr(two, 'prod', lambda: two)().item()",
     "mlx": "import mlx.core as mx; mx.set_default_device(mx.gpu); (mx.ones(1) + 1).item()",
 }
 _IS_TAKEN = re.compile(r"(?i)out of memory|OutOfMemory|MemoryAllocation|ALLOC_FAILED|busy or unavailable")

@@ -100,6 +100,22 @@ class Installer:
                 if not self._pass_over_dead_source(error.cause):
                     raise
 
+    def resolve(self, requirements: Sequence[str], *options: str) -> dict[str, str]:
+        """Return the versions that the index has for ``requirements``, by name, and install nothing.
+
+        The result is empty if it has none, or doesn't answer.
+        """
+        wanted = self._root / "requirements.txt"
+        chosen = self._root / "resolved.txt"
+        wanted.write_text("".join(f"{line}\n" for line in requirements))
+        chosen.unlink(missing_ok=True)  # uv would prefer its versions
+        try:
+            words = ["pip", "compile", "-q", "-p", self.python, wanted, "-o", chosen, *options]
+            self.run_uv(*words, *uv.make_source_options(self.sources))
+        except ToolFailed:
+            return {}
+        return dict(re.findall(r"(?m)^([\w.-]+)==(\S+)", chosen.read_text()))
+
     def install_each(
         self, requirements: Sequence[str], *options: str, alternatives: Mapping[str, Sequence[str]] | None = None
     ) -> None:

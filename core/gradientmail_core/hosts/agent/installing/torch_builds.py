@@ -13,11 +13,23 @@ PLAIN = "plain"
 """In place of a build: the one whose version names none, as on PyPI, from the host's usual index."""
 USUAL = "usual"
 """In place of a build: whichever the host's usual index has."""
+EARLIER = "earlier"
+"""In place of a build: the newest earlier release that has one of the builds before this in the list."""
 
-_CUDA_BUILDS = ("cu132", "cu130", "cu129", "cu128", "cu126", "cu124", "cu121", "cu118", "cu117")
-_ROCM_BUILDS = ("rocm7.2", "rocm7.1", "rocm7.0", "rocm6.4", "rocm6.3", "rocm6.2.4", "rocm6.2", "rocm6.1", "rocm6.0")
+_CUDA_BUILDS = ("cu134", "cu132", "cu130", "cu129", "cu128", "cu126", "cu124", "cu121", "cu118", "cu117")
+_ROCM_BUILDS = (
+    "rocm7.14",
+    "rocm7.2",
+    "rocm7.1",
+    "rocm7.0",
+    "rocm6.4",
+    "rocm6.3",
+    "rocm6.2.4",
+    "rocm6.2",
+    "rocm6.1",
+    "rocm6.0",
+)
 _ON_PYPI = (
-    ((2, 14), "cu132"),
     ((2, 11), "cu130"),
     ((2, 8), "cu128"),
     ((2, 7), "cu126"),
@@ -92,7 +104,7 @@ def order_builds(own: OwnTorch, gpus: GpuFacts, has_own_index: bool) -> list[str
         if _suits_driver(build, gpus) and all(_has_kernels(build, own, card.capability) for card in gpus.cards):
             builds += like_pypi if build == on_pypi else [build]
     # These tables may be out of date, and if nothing works, a real error says more than they do.
-    return [*builds, USUAL, AUTO]
+    return [*builds, USUAL, AUTO] if PLAIN in builds else [*builds, EARLIER, USUAL, AUTO]
 
 
 def _split(build: str) -> tuple[int, int]:
@@ -121,6 +133,8 @@ def _has_kernels(build: str, own: OwnTorch, capability: float | None) -> bool:
     if capability is None:
         return True
     cuda = _split(build)
+    if capability in (10.3, 12.1):  # older builds can't compile kernels for the B300 and the DGX Spark
+        return cuda >= (12, 9)
     if cuda < (12, 8):
         return capability < 10  # Blackwell came later
     has_volta = cuda < (13, 0) and (2, 8) <= own.release < (2, 11)

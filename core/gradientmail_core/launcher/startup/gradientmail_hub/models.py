@@ -46,6 +46,7 @@ def handle(call: Call) -> object:
             if is_absent or call.function not in DOWNLOADS or not Snapshot(call, commit).list_files():
                 raise
             _can_download[call.repository, commit] = False
+            lender.ask("tell_failed", call, error=f"{type(error).__name__}: {error}"[:1000])
     return _STAND_INS[call.function](Snapshot(call, commit))
 
 

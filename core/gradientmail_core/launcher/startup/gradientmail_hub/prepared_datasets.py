@@ -14,6 +14,7 @@ from typing import Any
 
 from .calls import COMMIT, Call, name_prepared_folder
 from .lender import has_size, lender, note_lent, probe_hub
+from .media_files import fetch_media, move_paths
 
 _NOT_OF_CONFIG = ("path", "name", "features", "revision")
 _IN_EVERY_REPOSITORY = ".gitattributes"
@@ -37,10 +38,10 @@ def load_builder(call: Call) -> object:
                 builder = call.run(revision=commit)
                 if builder.hash == commit:  # else it has fallen back on another version in the host's cache
                     return builder
-        files = lender.ask("prepared_files", call, **question).get("files")
-        if files:
+        offer = lender.ask("prepared_files", call, **question)
+        if offer.get("files"):
             downloaded_datasets.discard(call.repository)
-            return _open_prepared(call, place, files)
+            return _open_prepared(call, place, offer["files"], offer["media"])
     try:
         return call.run()
     except OSError:
@@ -62,19 +63,21 @@ def _name_config(call: Call) -> str | None:
     return str(config.create_config_id(options, custom_features=features))
 
 
-def _open_prepared(call: Call, place: str, files: dict[str, list[Any]]) -> object:
+def _open_prepared(call: Call, place: str, files: dict[str, list[Any]], media: dict[str, Any]) -> object:
     """Fetch a prepared dataset into the host's cache, unless it is there, and return a builder that reads it.
 
     Args:
         call: The call of ``load_dataset_builder``.
         place: Its folder below the cache: the dataset, the configuration, the version and the hash.
         files: The size, the version and the blob's name of each file.
+        media: The same for the files in each folder that the dataset's paths lead into.
     """
     default_cache = importlib.import_module("datasets.config").HF_DATASETS_CACHE
     cache = os.path.expanduser(call.arguments.get("cache_dir") or default_cache)
     folder = os.path.join(cache, place)
-    if not all(has_size(os.path.join(folder, name), details[0]) for name, details in files.items()):
-        _fetch_folder(place, files, folder)
+    places = fetch_media(media, os.path.join(cache, "downloads", "extracted"))
+    if _list_missing(files, folder, places):
+        _fetch_folder(place, files, folder, places)
 
     _, config, version, digest = place.split("/")
     return importlib.import_module("datasets.packaged_modules.cache.cache").Cache(
@@ -87,17 +90,26 @@ def _open_prepared(call: Call, place: str, files: dict[str, list[Any]]) -> objec
     )
 
 
-def _fetch_folder(place: str, files: dict[str, list[Any]], folder: str) -> None:
+def _list_missing(files: dict[str, list[Any]], folder: str, places: dict[str, str]) -> list[str]:
+    """Return the names of the ``files`` that a folder lacks. With paths to other ``places``, their sizes differ."""
+    if places:
+        return [name for name in files if not os.path.isfile(os.path.join(folder, name))]
+    return [name for name, details in files.items() if not has_size(os.path.join(folder, name), details[0])]
+
+
+def _fetch_folder(place: str, files: dict[str, list[Any]], folder: str, places: dict[str, str]) -> None:
     """Fetch all files of a prepared dataset. ``datasets`` takes any folder for complete, so they are gathered aside."""
     dataset_folder = folder.rsplit("/", 3)[0]
     draft = os.path.join(dataset_folder, f".{place.replace('/', '-')}")  # hidden from the library's search
     os.makedirs(os.path.dirname(folder), exist_ok=True)
     with importlib.import_module("filelock").FileLock(f"{draft}.lock"):  # `datasets` depends on it
-        missing = [name for name, details in files.items() if not has_size(os.path.join(folder, name), details[0])]
+        missing = _list_missing(files, folder, places)
         for name in missing:
             size, version, _ = files[name]
             note_lent(os.path.join(folder, name))
             lender.fetch(place, name, size, version, os.path.join(draft, name))
+            if places and name.endswith(".arrow"):
+                move_paths(os.path.join(draft, name), places)
         if not os.path.isdir(folder):
             os.rename(draft, folder)
             return
