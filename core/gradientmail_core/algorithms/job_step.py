@@ -82,7 +82,8 @@ class JobStep:
         sum_length = self.deltas / math.sqrt(self.nodes)
         length = max(gain / math.sqrt(self.nodes), 1.0) if rules.adds_independent else average_length
         lasting = self.warm_up * min(max(cosine / OVERSHOOT_COSINE, 0.0), 1.0) if rules.adds_lasting else 0.0
-        unwhitened = lasting / self.nodes
+        # Whitening makes up for the others' steps, so it fades if one delta has nearly all of them.
+        unwhitened = max(lasting / self.nodes, 2 - self.nodes)
         plain = trust * scale * unwhitened * sum_length + (1 - trust) * average_length
         white = (1 - unwhitened) * length / max(sums.whitened_cosine, rules.min_kept_cosine)
 

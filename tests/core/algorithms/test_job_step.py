@@ -37,13 +37,14 @@ def test_length_along_the_mean(gain, earlier, options, length):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "continues", "whitened"), [(1.1, True, 0.05), (2, True, 0.5), (2, False, 1), (3, True, 1), (4, True, 1)]
+    ("nodes", "continues", "whitened"),
+    [(1.02, False, 0.02), (1.1, True, 1 / 11), (2, True, 0.5), (2, False, 1), (4, True, 0.75), (4, False, 1)],
 )
-def test_few_nodes_keep_more_of_a_strong_direction_that_continues(nodes, continues, whitened):
+def test_strong_direction_is_kept_if_it_continues_or_one_node_has_nearly_all_steps(nodes, continues, whitened):
     delta = DELTA + 3 * np.tile(OTHER[:512], 16)
     white = step(1, 0 * delta, delta)
     assert np.linalg.norm(white - delta) > 0.5 * np.linalg.norm(delta)
-    expected = math.sqrt(nodes) * (whitened * white + (1 - whitened) * delta)
+    expected = whitened * math.sqrt(nodes) * white + (1 - whitened) * math.ceil(nodes) / math.sqrt(nodes) * delta
     change = step(nodes, continues * delta, delta, role="head", nodes=nodes)  # which gets no continuation
     np.testing.assert_allclose(change, expected, atol=1e-4)
 
