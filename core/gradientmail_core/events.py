@@ -240,13 +240,11 @@ class SessionSummary:
         return f"trained {count_of(self.steps, 'step')} with {self._describe_merges()}"
 
     def describe_after_job(self) -> str:
-        """Return the text to print if a :class:`JobSummary` was printed already: merges, waiting time and traffic.
+        """Return the text to print if a :class:`JobSummary` was printed already; usually none.
 
-        A lone node's traffic matters only if it has a price. Without one, the text only explains why the node trained
-        alone, or is empty.
+        The merges and their traffic matter only if they have a price, or if the training continues elsewhere.
         """
-        has_worked_with_others = self.other_nodes and (self.steps or self.merges)
-        if has_worked_with_others or self.store or self.provider_dollars:
+        if self.store or self.provider_dollars or self.still_training:
             return self._describe_merges()
         return self._explain_training_alone() if self.trained_alone else ""
 
@@ -798,6 +796,11 @@ class JobSummary:
     verdict: str = ""
     check: str = ""
     has_next_stage: bool = False
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the job is over, and doesn't continue in another run."""
+        return not (self.missing_steps or self.has_next_stage)
 
     def __str__(self) -> str:
         return self.describe(with_share=True)

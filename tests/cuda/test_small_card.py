@@ -51,7 +51,7 @@ def test_host_with_a_third_of_the_memory_trains_its_share(lab, trainer, is_late)
     user.let_go(None)
     output = command.finish()
 
-    assert "gpu-2: ran out of memory with 8 samples at once" in output and "gpu-2: finished" in output, output
+    assert "gpu-2: ran out of memory with 8 samples at once" in output and " on gpu-2." in output, output
     assert "was killed" not in output and "gpu-2: warning" not in output
     here, there = ([torch.load(path) for path in sorted(folder.glob("steps/*"))] for folder in folders)
     assert {len(batch) for step in here for batch in step["batches"]} == {8}

@@ -1,10 +1,9 @@
 """Starts each example twice at the same time, and measures how many of its rounds merge both nodes.
 
-The nodes wait for each other, but one may rest or finish first. If so, it must say that nobody else trained then.
+The nodes wait for each other, but one may rest or finish first.
 """
 
 import asyncio
-import re
 import subprocess
 import sys
 import time
@@ -20,10 +19,7 @@ from gradientmail_core.tools.sim.stored_run import read_commit_log
 from tests.examples.test_examples import ENVIRONMENT, EXAMPLES, SEVERAL_PROCESSES, UNCHANGED, name_mailbox
 
 POLL_SECONDS = 0.05
-MERGES_IN_PROGRESS = 3
-"""How many merges can be too far for a node that joins: the examples' fastest steps take 5 ms."""
 NODE_ENVIRONMENT = {**ENVIRONMENT, "LT_DEVICES": "1", "GRADIENTMAIL_MIN_NODES": "2"}
-N = r"([\d,]+)"
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "1"]
 
 
@@ -79,20 +75,10 @@ def train_twice(name: str, folder: Path) -> tuple[list[int], list[int]]:
 @pytest.mark.soak
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", sorted(path.name for path in EXAMPLES.glob("*.py")))
-def test_nodes_merge_and_explain_their_lone_rounds(name: str, tmp_path: Path) -> None:
+def test_nodes_merge(name: str, tmp_path: Path) -> None:
     everything, common = train_twice(name, tmp_path)
     print(
         f"{name}: {everything.count(2)} of {len(everything)} rounds merged both nodes, "
         f"and {common.count(2)} of the {len(common)} while both trained"
     )
     assert 2 in everything, "no round has merged both nodes"
-    for number in range(2):
-        log = " ".join((tmp_path / f"{number}.log").read_text().split())
-        [numbers] = re.findall(
-            rf"{N} merges?, {N} of them with other machines\.(?: For {N} merges?, no other machine was training)?", log
-        )
-        merges, shared, lone = (int(number.replace(",", "") or 0) for number in numbers)
-        print(f"node {number}: {merges} merges, {shared} with the other node, {lone} explained by its absence")
-        unexplained = merges - shared - lone
-        says_why = "This machine trained alone" in log or "This machine trained 0 of the" in log
-        assert unexplained <= max(MERGES_IN_PROGRESS, 0.1 * merges) or says_why

@@ -66,7 +66,7 @@ def test_replacement_has_the_stock_samples_rates_and_validations(job, options, f
     a = job.run("a", leaves_at=3, **first)
     b = job.run("b", **second)
 
-    assert "A step of the job has" in a.output
+    assert "A step of the job has" not in a.output
     assert "this machine makes it as" in b.output
     assert group_samples(a, b) == group_samples(stock)
     assert find_validations(a, b) == find_validations(stock)

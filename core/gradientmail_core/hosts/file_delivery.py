@@ -20,6 +20,8 @@ from gradientmail_core.utils.number_formatting import format_bytes
 
 GIT_COMMIT: Final = "the git commit"
 """The name under which the record of the project's commit travels with the packages. It is too small to mention."""
+LEAST_ANNOUNCED_BYTES: Final = 20 * 10**6
+"""Less is over in seconds. If it isn't, the progress is shown anyway."""
 
 
 class FileDelivery:
@@ -97,7 +99,7 @@ class FileDelivery:
         ]
         if names:
             parts.append(f"{join_names(names)} ({format_bytes(transfer.size - project_bytes)})")
-        if parts:
+        if transfer.size >= LEAST_ANNOUNCED_BYTES:
             self._lines.say(f"sending {' and '.join(parts)} to {self._root}")
 
         for package in local_packages.values():

@@ -110,6 +110,7 @@ class Host:
         self._caller = Caller(secrets.token_hex(8), socket.gethostname(), supplies.store.url)
         self._file_name = name_file(name)
         self._logs = make_own_folder("logs")
+        self._is_first_start = not (self._logs / f"{self._file_name}.log").exists()
         self._begun_logs: set[Path] = set()
         self._thread = threading.Thread(target=self._keep_connected, name=f"gradientmail-{name}", daemon=True)
         self._thread.start()
@@ -220,7 +221,8 @@ class Host:
             leftovers = Leftovers(self.name, self.settings, self._root, self._supplies.project.folder, self.lines)
             saved = SavedHere(find_process_start(), is_saved_here)
             # The launcher has a line of its own for a host that was lost while it trained.
-            if not leftovers.collect(self._link, is_cancelled, saved) and self.states and not self.is_running:
+            is_collected = leftovers.collect(self._link, is_cancelled, saved, names_size=self._is_first_start)
+            if not is_collected and self.states and not self.is_running:
                 self.lines.say("what its script wrote wasn't fetched, and stays there.")
 
     def release(self, *, is_saved_here: bool = False) -> None:
@@ -386,7 +388,8 @@ class Host:
             has_just_failed = state.code and before.is_running
             if has_just_failed and reply["free"] < FULL_DISK_BYTES:
                 self._write_log(log, "\nNo space left on the host's disk\n", is_shown=False)
-            self.lines.follow(before, state, log, self._shipment.find_remedy if self._shipment else None)
+            find_remedy = self._shipment.find_remedy if self._shipment else None
+            self.lines.follow(before, state, log, find_remedy, has_closing_line=self._supplies.settings.trains_here)
             if state.has_joined and not before.has_joined and not number:
                 link.call(Message({"do": "measure_installation"}))  # now, so that the run's end needn't wait for it
             if before.is_running and state.was_signalled:

@@ -50,6 +50,7 @@ from gradientmail_core.hosts.options.settings import Settings, make_own_folder
 from gradientmail_core.hosts.script_machine import ScriptMachine
 from gradientmail_core.hosts.store import Store
 from gradientmail_core.hosts.supplies import Supplies
+from gradientmail_core.hosts.terminal.closing_line import describe_closing
 from gradientmail_core.hosts.terminal.lines import Lines, tell
 from gradientmail_core.script_hosts.host_starter import STARTS_NOTHING
 from gradientmail_core.session.runtime.environment_variables import resolve_split_work
@@ -103,7 +104,7 @@ def prepare_launch(settings: Settings, start_here: Callable[[Settings], ThisComp
         inbox.hand_over()
         tell(f"The running training adds {join_names(settings.hosts)}. Its terminal shows how that goes.")
         return None
-    if store.is_private:
+    if store.is_private and not (settings.hosts and settings.trains_here):  # the line of the first merge says that
         tell(f"The run is kept in {os.path.relpath(settings.mailbox)}. To watch it: gradientmail status")
     return Launch(settings, store, inbox, start_here)
 
@@ -173,9 +174,16 @@ class Launch:
             self._collect_files()
             self._on_all_hosts(Host.dismiss)
             self._mailboxes.close()
+            self._tell_closing(self._local.states)
             if rented := [host.name for host in self._hosts.values() if host.is_rented]:
                 tell(f"The command of --when-done hasn't run on {join_names(rented, shown=16)}.")
             gc.freeze()  # the process is about to end, and Python's last collection would delay that by half a second
+
+    def _tell_closing(self, local: list[NodeState]) -> None:
+        """Print the line on the job that this computer has finished, if it has. Its script leaves that to us."""
+        text = describe_closing(local, {name: host.states for name, host in self._hosts.items()})
+        if text and self._settings.hosts:
+            tell(text)
 
     def _announce_end(self) -> None:
         if self._inbox is not None:
@@ -292,7 +300,10 @@ class Launch:
         other arguments.
         """
         time.sleep(POLL_SECONDS)
+        before = self._local.states
         self._local.poll()
+        if before and before[0].has_finished_job and not self._local.states[0].has_finished_job:
+            self._tell_closing(before)  # the script begins a further training
         named = list_mailboxes(self._local.states)
         self._mailboxes.follow(named, is_complete=not self._local.is_running)
         self._note_mailbox(named[-1] if named else self._settings.mailbox)

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from gradientmail_core.inspect.time_left import format_time_left
+from gradientmail_core.job.verdict import read_verdict
 from gradientmail_core.mailbox.base import Mailbox, list_all
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.decision_log import Decisions, Result, Stop, find_best, read_decisions
@@ -60,6 +61,7 @@ class JobOutcome:
         kept_models: The models that can be exported and forked, oldest first.
         stop: The early end of the job.
         logged: The steps and the means of all nodes, for each number that the trainer logs, the main one first.
+        verdict: A sentence on the time that the machines have saved; empty until the job is finished.
     """
 
     metric: str = ""
@@ -68,6 +70,12 @@ class JobOutcome:
     kept_models: tuple[KeptStatus, ...] = ()
     stop: Stop | None = None
     logged: Mapping[str, Sequence[tuple[int, float]]] = field(default_factory=dict)
+    verdict: str = ""
+
+    def format_metrics(self, evaluation: EvaluationStatus) -> str:
+        """Return all metrics of an evaluation with their values, the main one first."""
+        others = (f"{printable(name)} {value:.5g}" for name, value in evaluation.metrics.items() if name != self.metric)
+        return ", ".join([self.format_value(evaluation), *others])
 
     def format_value(self, evaluation: EvaluationStatus) -> str:
         """Return the name and the value of an evaluation's main metric, such as ``eval_loss 1.234``."""
@@ -98,7 +106,7 @@ class JobOutcome:
         """Return the sentences that head a job's status: its progress, and the time left if that is known."""
         progress = self.describe_progress(merged, steps)
         if self.is_finished(merged, steps):
-            return f"Finished: {progress}."
+            return f"Finished: {progress}. {self.verdict}".rstrip()
         time_left = "" if seconds_left is None else f" About {format_time_left(seconds_left)} left."
         return f"{progress} ({100 * merged // steps} %).{time_left}"
 
@@ -107,7 +115,7 @@ class JobOutcome:
         for step, reward in self.logged.get("reward", ())[-1:]:
             yield f"Reward: {reward:.4g} at step {step:,}."
         for last in self.evaluations[-1:]:
-            yield f"Last evaluation: {self.format_value(last)} at step {last.step:,}."
+            yield f"Last evaluation: {self.format_metrics(last)} at step {last.step:,}."
         if self.best is not None:
             yield f"Best model: {self.format_value(self.best)} at step {self.best.step:,}."
         if self.stop is not None:
@@ -133,7 +141,9 @@ class OutcomeReader:
 
     async def read(self) -> JobOutcome:
         """Download what is new, and return the job's results so far. They are empty if the run is no shared job."""
+        verdict = None
         if self._manifest.splits_work:
+            verdict = await read_verdict(self._mailbox)
             self._decisions, (self._kept_list_count, newer) = await run_together(
                 read_decisions(self._mailbox, self._manifest.run, self._decisions),
                 find_newer_list(self._mailbox, self._manifest, self._kept_list_count),
@@ -142,7 +152,9 @@ class OutcomeReader:
             await self._read_logs()
         curves = merge_curves(log for log in self._logs.values() if isinstance(log, LoggedNumbers))
         logged = {printable(name): curves[name] for name in (*LEADING_NUMBERS, *sorted(curves)) if name in curves}
-        return replace(describe_outcome(self._decisions, self._kept), logged=logged)
+        return replace(
+            describe_outcome(self._decisions, self._kept), logged=logged, verdict=f"{verdict}." if verdict else ""
+        )
 
     async def _read_logs(self) -> None:
         """Update the numbers that each process has logged, such as its loss. Only changed objects are downloaded."""

@@ -104,6 +104,7 @@ class RunReport:
         warnings: Sentences on faulty nodes, skipped steps, and unusual updates that no node could check.
         job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
         seconds_left: How long an unfinished job still trains at its present speed; None if that is unknown.
+        start: When the training was started, and with which command; empty if that is unknown.
     """
 
     run: str
@@ -121,6 +122,7 @@ class RunReport:
     warnings: tuple[str, ...] = ()
     job: tuple[int, int] | None = None
     seconds_left: float | None = None
+    start: str = ""
 
     @property
     def training(self) -> int:

@@ -14,18 +14,20 @@ Special cases (Failures):
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.errors import MailboxError
 from gradientmail_core.events import count_of
-from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.protocol.create_once import Created, create_once
+from gradientmail_core.mailbox.base import Mailbox, list_all
+from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES
 from gradientmail_core.protocol.strict_json import InvalidField, canonical_json, parse_object, parse_or_reject
 from gradientmail_core.utils.clock import Clock, DeadlineExceeded
 
+VERDICTS: Final = f"{JOB}verdicts/"
 TIMEOUT_SECONDS: Final = 5.0
 """The model is finished, so a store that is down mustn't keep the script from saving it."""
 HEAD_START_SECONDS: Final = 1.0
@@ -60,7 +62,7 @@ class Verdict:
     @property
     def key(self) -> str:
         """The mailbox key under which the verdict for a job of this length is stored."""
-        return f"{JOB}verdicts/{self.steps:010d}"
+        return f"{VERDICTS}{self.steps:010d}"
 
     @property
     def is_worth_it(self) -> bool:
@@ -95,7 +97,8 @@ class Verdict:
                 "Each machine runs your callbacks and saves your checkpoints for the others' steps too, which took "
                 f"{following:.0%} of this one's time. Make them quicker, or rarer"
             )
-        return f"{text}, so they saved little or no time. {advice}"
+        effect = "were slower than it is alone" if self.speed_up < 1 else "saved little or no time"
+        return f"{text}, so they {effect}. {advice}"
 
 
 async def agree_on_verdict(mailbox: Mailbox, clock: Clock, own: Verdict, seen_steps: int) -> Verdict | None:
@@ -119,6 +122,16 @@ async def agree_on_verdict(mailbox: Mailbox, clock: Clock, own: Verdict, seen_st
     if not isinstance(verdict, Verdict):
         return None
     return own if verdict.untimed_steps and not own.untimed_steps else verdict
+
+
+async def read_verdict(mailbox: Mailbox) -> Verdict | None:
+    """Download the verdict on the job's greatest length so far; None if there is no valid one."""
+    for entry in (await list_all(mailbox, VERDICTS))[-1:]:
+        body = await bounded_get(mailbox, entry.key, MAX_RECORD_BYTES) or b""
+        steps = entry.key.removeprefix(VERDICTS)
+        verdict = parse_or_reject(partial(_parse, body, int(steps))) if steps.isdecimal() else None
+        return verdict if isinstance(verdict, Verdict) else None
+    return None
 
 
 def _parse(body: bytes, steps: int) -> Verdict:

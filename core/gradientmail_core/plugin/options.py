@@ -27,7 +27,7 @@ from gradientmail_core.session.runtime.environment_variables import (
 )
 from gradientmail_core.session.runtime.evaluation_weights import EvaluationMode
 from gradientmail_core.session.runtime.remote_checkpoint import Checkpointable, resolve_checkpoint_interval
-from gradientmail_core.session.runtime.signals.short_interrupt import shorten_interrupts
+from gradientmail_core.session.runtime.signals.short_tracebacks import shorten_tracebacks
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.trainings.earlier_trainings import allow_new_model
 from gradientmail_core.session.trainings.start import begin_script_start
@@ -129,7 +129,7 @@ class TrainerOptions:
         has_hosts = given.get("on") is not None
         hosts = HostStarter(given["on"]) if has_hosts else None
         if has_hosts:
-            shorten_interrupts()  # as under `gradientmail run`, also while the script has no session
+            shorten_tracebacks()  # as under `gradientmail run`, also while the script has no session
         mailbox = choose_mailbox(given["mailbox"], has_hosts=has_hosts)
         self.mailbox: str | os.PathLike[str] | Mailbox = mailbox or mailbox_from_env(os.environ)
         self.algorithm = with_budget(given["algorithm"] or algorithm_from_env(os.environ), given["max_cost"])

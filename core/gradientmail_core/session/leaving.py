@@ -52,7 +52,7 @@ from gradientmail_core.session.runtime.signals.program_end import (
     control_c_enabled,
     ends_by_control_c,
 )
-from gradientmail_core.session.runtime.signals.short_interrupt import shorten_interrupts
+from gradientmail_core.session.runtime.signals.short_tracebacks import shorten_tracebacks
 from gradientmail_core.session.runtime.signals.sigterm import MAX_STEP_SHARE, TERMINATION, postpone_sigterm
 from gradientmail_core.session.runtime.signals.spot_notices import WATCHER
 from gradientmail_core.session.runtime.training_thread import Waiting
@@ -349,7 +349,7 @@ class Exit:
         """
         self._ends_on_sigterm = TERMINATION.handle_signal(self)
         TERMINATION.grace = grace
-        self._restore_tracebacks = shorten_interrupts()  # a loop without `with` learns of Ctrl-C only at the exit
+        self._restore_tracebacks = shorten_tracebacks()  # a loop without `with` learns of Ctrl-C only at the exit
         WATCHER.start()
 
     def close(self, within: float | None) -> None:
@@ -378,10 +378,10 @@ class Exit:
             reason: Why the node leaves, for the log.
             is_interrupted: Whether Ctrl-C is the cause.
         """
-        if is_interrupted:
-            self._is_interrupted = True
+        self._is_interrupted |= is_interrupted
+        if is_interrupted or sys.exception() is not None:
             self._restore_tracebacks = lambda: None  # the exception is still on its way
-            shorten_interrupts()
+            shorten_tracebacks()
         if self._state.has_ended or self._state.waiting is None:
             self._state.has_ended = True
             return

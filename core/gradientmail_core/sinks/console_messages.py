@@ -47,7 +47,7 @@ from gradientmail_core.events import (
     join_names,
 )
 from gradientmail_core.sinks.base import Sink
-from gradientmail_core.sinks.launched_nodes import has_hosts, is_host_node, is_same_machine
+from gradientmail_core.sinks.launched_nodes import has_hosts, is_host_node, is_same_machine, is_summed_up_by_launcher
 from gradientmail_core.utils.launch_environment import LAUNCHED, OWN_FOLDER, REPORT
 from gradientmail_core.utils.terminal import print_message
 
@@ -131,10 +131,13 @@ class Reporter(Sink):
         elif isinstance(event, RunJoined) and event.job_step and _is_launched():
             self._postponed.append(make_sentence(text))
         elif isinstance(event, FragmentAligned | GossipRoundFinished) and has_hosts():
-            self._postponed.append(make_sentence(text))
+            self._postponed.append(f"{make_sentence(text)} To watch: gradientmail status")
             timer = threading.Timer(LAUNCHER_DELAY_SECONDS, self._write_postponed)
             timer.daemon = True
             timer.start()
+        elif isinstance(event, JobSummary) and event.verdict:  # that is what the user has come for
+            for part in (text.removesuffix(f". {event.verdict}"), event.verdict):
+                write_line(event_level(event), make_sentence(part))
         else:
             write_line(event_level(event), make_sentence(text))
 
@@ -224,8 +227,12 @@ class Reporter(Sink):
                 return str(event) if event.node in self._partners else None
             case RunResumed() if self._is_overruled:
                 return None  # that warning has said it
+            case JobSummary(is_finished=True) if is_summed_up_by_launcher():
+                return None
             case JobSummary():
                 return self._describe_job(event)
+            case StepAgreed(own=""):
+                return None
             case SessionSummary(trained_alone=True) if has_hosts() and not event.other_nodes:
                 return None  # the launcher has said why no host came
             case SessionSummary() if self._has_summed_up_job:
@@ -273,7 +280,7 @@ class Reporter(Sink):
         is_exact = not (self._has_missed_steps or self._leaves_early)
         return event.describe(with_share=is_exact or not event.own_steps)
 
-    def _describe_joining(self, event: RunJoined) -> str:
+    def _describe_joining(self, event: RunJoined) -> str | None:
         """Return the message that this node has joined the run, with the other nodes and the run's progress.
 
         The other nodes then count as announced.
@@ -284,7 +291,7 @@ class Reporter(Sink):
         text = f"joined the run{f' at {event.url}' if event.url else ''} as machine {event.node}"
         merged = f". Steps merged in this run so far: {event.job_step:,}" if event.job_step else ""
         if has_hosts() and not others:  # the launcher says how far its hosts are
-            return text + merged
+            return text + merged if merged else None
         # A node that has just crashed looks like the others until its next heartbeats are due.
         company = f"Recently active: {join_names(others)}" if others else "No other machine is training now"
         if event.job_step:  # the job may have begun at a checkpoint, and may be finished

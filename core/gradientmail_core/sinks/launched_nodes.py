@@ -4,7 +4,8 @@ import os
 import re
 from typing import Final
 
-from gradientmail_core.utils.launch_environment import HOSTS
+from gradientmail_core.script_hosts.host_arguments import is_on_host
+from gradientmail_core.utils.launch_environment import HOSTS, REPORT
 
 _HOST_NODE: Final = re.compile(r".+-[0-9a-f]{4}(-gpu\d+)?")
 """The name that a launcher gives a host's node. A node that names itself has six digits."""
@@ -14,6 +15,11 @@ _DEFAULT_NODE: Final = re.compile(r"(.+)-[0-9a-f]{6}")
 def has_hosts() -> bool:
     """Return whether a launcher looks after hosts, and prints their joins, ends and losses on this terminal."""
     return HOSTS in os.environ
+
+
+def is_summed_up_by_launcher() -> bool:
+    """Return whether this is the user's computer, whose launcher ends with a line on the job and all its hosts."""
+    return has_hosts() and REPORT in os.environ and not is_on_host()
 
 
 def is_host_node(name: str) -> bool:

@@ -115,7 +115,7 @@ def test_faster_host_with_stale_data_is_refused_and_trains_after_the_remedy(lab,
     command.wait_for("First merge")
     user.let_go(None, "gpu")
 
-    assert "All 100 steps are merged" in command.finish() and "gpu: finished" in command.output
+    assert "All 100 steps are merged" in command.finish() and " on gpu." in command.output
 
 
 TRAINER = """

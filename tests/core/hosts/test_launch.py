@@ -46,7 +46,7 @@ def test_hosts_get_what_the_script_needs_and_nothing_else(lab, user):
         assert {*os.listdir(copy)} == {".gitignore", "data", "out", "parts", "train.py"}
         assert {*os.listdir(copy.parent)} == {copy.name, "outside"}
         assert (copy / "data/large 'one'.txt").read_text() == large
-        assert f"{name}: finished, and has trained {len(result['samples'])} step" in output
+        assert f"{len(result['samples'])} on {name}" in output.splitlines()[-1]
         samples += result["samples"]
     assert sorted(samples) == list(range(60))
     assert {*os.listdir(plain.home)} == {".gradientmail", "done", "train.py"}
@@ -86,7 +86,7 @@ def test_job_outlives_cuts_crashes_and_ctrl_c(lab, user):
     output = second.finish()
 
     results = [user.read_result(name) for name in (None, "cut", "killed")]
-    assert "All 100 steps are merged" in output and "cut: sending" not in output
+    assert "All 100 steps are merged" in output
     assert results[0]["weights"] == results[1]["weights"] == results[2]["weights"]
     assert 0 not in [sample for one in results for sample in one["samples"]]
     assert not (user.find_copy("cut") / "stale.ckpt").exists() and not lab.find_leftovers()
@@ -211,7 +211,7 @@ def test_each_gpu_is_a_node(lab, user):
     files = [path for name in (None, "gpu") for path in sorted(user.find_copy(name).glob("out/*"))]
     assert [path.stem for path in files] == ["result5", "result7", "result2", "result3"]
     assert sorted(sample for path in files for sample in json.loads(path.read_text())["samples"]) == list(range(60))
-    assert "this computer: GPU 7: finished" in output and "gpu: GPU 3: finished" in output
+    assert "this computer: GPU 7: finished" in output and " on gpu." in output
 
 
 def test_script_on_one_card_gets_each_card_of_a_host_although_it_chooses_the_first(lab, user):
@@ -362,8 +362,7 @@ def test_host_that_was_left_out_is_named_at_the_end(lab, user):
     command = user.run("--on", "gpu", "--python", f"{sys.prefix}/missing", *TRAIN)
     command.wait_until(lambda: "gpu: left out." in command.output)
     user.let_go(None)
-    _, end = command.finish().split("steps are merged")
-    assert "gpu: was left out." in end
+    assert "gpu: was left out." in command.finish().splitlines()[-2]
 
 
 def test_launcher_without_a_working_host_fails(lab, user):

@@ -72,7 +72,7 @@ def train(lab, user, *words):
     variables = {"MLX_DISABLE_COMPILE": "1", "OMP_NUM_THREADS": "1", "ACCELERATE_USE_CPU": "true"}
     output = user.start(*words, **variables).finish()
 
-    assert output.count("gpu-2: starts the script") == 1 and "gpu-2: finished" in output and not lab.find_leftovers()
+    assert output.count("gpu-2: starts the script") == 1 and " on gpu-2." in output and not lab.find_leftovers()
     folders = user.project, user.find_copy("gpu-2")
     here, there = ((folder / "trained.txt").read_text().split() for folder in folders)
     assert here and there and len(here + there) == len({*here, *there}) == 48

@@ -46,7 +46,7 @@ def test_trainings_of_a_script_share_its_hosts(lab, user):
 
     assert not lab.find_leftovers(0.5), "the script has waited for its launcher"
     assert_shared(user, "gpu")
-    assert output.count("gpu: starts the script") == 1 and "gpu: finished" in output and "warning" not in output
+    assert output.count("gpu: starts the script") == 1 and " on gpu." in output and "warning" not in output
     assert (user.project / "starts.txt").read_text() == "started\n"
     assert user.read_result("gpu")[0]["named"] == "value" and (host.home / "done").exists()
     assert not {"old.ckpt", "runs"} & {*os.listdir(user.find_copy("gpu"))}

@@ -195,13 +195,14 @@ def test_whole_output_of_a_launched_job(lines, monkeypatch):
         "GradientMail: Joined the run at s3://bucket/run as machine a. Nobody else has joined yet.",
         "GradientMail: Machine b joined.",
         "GradientMail: First merge: 2 machines took part.",
-        "GradientMail: This machine trained 104 of the 200 steps of the job (52%). All 200 took 61 s. Twice as fast.",
-        "GradientMail: 8 merges, 7 of them with other machines. For 1 merge, only one machine's update was ready. "
-        "Training paused for 0 s in all. 2 kB sent, 30 kB received.",
+        "GradientMail: This machine trained 104 of the 200 steps of the job (52%). All 200 took 61 s.",
+        "GradientMail: Twice as fast.",
     ]
 
 
-@pytest.mark.parametrize("following", [StepAgreed("4", ""), replace(MERGED, participants=1), SessionEnded("a", 0, "")])
+@pytest.mark.parametrize(
+    "following", [StepAgreed("4", "2 x 2"), replace(MERGED, participants=1), SessionEnded("a", 0, "")]
+)
 def test_only_a_join_that_lasts_is_reported(lines, monkeypatch, following):
     monkeypatch.setenv(LAUNCHED, "folder")
     late = replace(JOINED, job_step=40)

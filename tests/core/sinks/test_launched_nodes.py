@@ -16,6 +16,8 @@ from gradientmail_core.events import (
     RunResumed,
     SessionEnded,
 )
+from gradientmail_core.hosts.agent.node_state import NodeState
+from gradientmail_core.hosts.terminal.closing_line import describe_closing
 from gradientmail_core.sinks import Reporter, console_messages
 from gradientmail_core.sinks.launched_nodes import HOSTS
 from gradientmail_core.utils.launch_environment import REPORT
@@ -48,7 +50,6 @@ def test_only_machines_that_came_by_themselves_are_announced(host, printed, monk
     monkeypatch.setenv(HOSTS, "1")
     report(JOINED, NodeAppeared(host), NodeAppeared("pod-ab12cd"), *crash(host), NodeGone("pod-ab12cd", left=True))
     assert printed == [
-        "Joined the run at s3://bucket/run as machine laptop-4d606a.",
         "Machine pod-ab12cd joined.",
         "Machine pod-ab12cd left the run.",
     ]
@@ -80,12 +81,12 @@ def test_first_merge_lets_the_launcher_announce_the_host(ends, printed, monkeypa
     monkeypatch.setenv(HOSTS, "1")
     monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(timer))
     reporter = report(JOINED, NodeAppeared("gpu-2-1fa0"), MERGED, MERGED)
-    assert len(printed) == 1
+    assert not printed
     if ends:
         reporter.write(SessionEnded("a", 2, ""))
-        assert len(printed) == 2
+        assert len(printed) == 1
     timers[0].function()
-    assert printed[1:] == ["First merge: 2 machines took part."]
+    assert printed == ["First merge: 2 machines took part. To watch: gradientmail status"]
 
 
 @pytest.mark.parametrize("stop", [NodePreempted("a", 25.0), SessionEnded("a", 3, "KeyboardInterrupt")])
@@ -94,6 +95,23 @@ def test_stopped_host_does_not_say_that_training_continues(stop, printed, monkey
     summary = replace(IDLE, steps=9, merges=3, shared_merges=3, other_nodes=("b",), still_training=("b",))
     report(stop, summary)
     assert printed[-1].endswith("received.")
+
+
+def test_launcher_with_hosts_sums_up_only_a_finished_job(printed, monkeypatch):
+    monkeypatch.setenv(HOSTS, "1")
+    monkeypatch.setenv(REPORT, "file")
+    report(FINISHED)
+    assert not printed
+    report(replace(FINISHED, missing_steps=5))
+    assert "The job isn't finished" in printed[0]
+
+    here = NodeState(has_finished_job=True, steps=104, outcome="All 200 steps are merged", verdict="Twice as fast")
+    hosts = {"gpu": [NodeState(steps=50), NodeState(steps=46)], "absent": []}
+    assert (
+        describe_closing([here], hosts)
+        == "Twice as fast. All 200 steps are merged. Steps trained: 104 here, 96 on gpu."
+    )
+    assert describe_closing([NodeState(steps=3)], hosts) == ""
 
 
 def test_restart_names_no_share_of_steps_that_others_have_left_behind(printed):

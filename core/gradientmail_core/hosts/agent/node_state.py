@@ -31,6 +31,8 @@ class NodeState:
         has_left: Whether it has left the run that it joined last.
         is_job_open: Whether it has joined a shared job, and hasn't reported that all steps are done.
         has_finished_job: Whether all steps are done in the shared job that it has joined last.
+        outcome: Then, a sentence on the job's steps.
+        verdict: Then, sentences on the time that the machines have saved; empty if it has trained alone.
         is_spare: Whether the latest advice says that the user can give this node back.
         is_unneeded: Whether it has reported that the job has no use for this node, for good.
         has_task: Whether it has taken on a task for all machines, such as pushing the model to a hub.
@@ -59,6 +61,8 @@ class NodeState:
     has_left: bool = False
     is_job_open: bool = False
     has_finished_job: bool = False
+    outcome: str = ""
+    verdict: str = ""
     is_spare: bool = False
     is_unneeded: bool = False
     has_task: bool = False

@@ -57,8 +57,10 @@ class Leftovers:
         self._project = project
         self._lines = lines
 
-    def collect(self, link: Link, is_cancelled: Callable[[], bool], saved: SavedHere) -> bool:
-        """At the end of a run, fetch the small files, name the others, and say how much stays on the host.
+    def collect(
+        self, link: Link, is_cancelled: Callable[[], bool], saved: SavedHere, *, names_size: bool = True
+    ) -> bool:
+        """At the end of a run, fetch the small files, name the others, and with ``names_size`` all that stays there.
 
         Checkpoints and weights that this computer has ``saved`` too aren't fetched, and the next start deletes them.
 
@@ -87,6 +89,8 @@ class Leftovers:
 
             is_late = limit(2 * ANSWER_SECONDS)
             Outputs(link, is_late).mark_fetched(given_up, in_place=twins)
+            if not names_size:
+                return True
             usage = await_reply(link, Message({"do": "measure", "seconds": ANSWER_SECONDS}), is_late).head
             size = ("" if usage["is_complete"] else "over ") + format_bytes(usage["size"])
             command = self.format_command(has_python=usage["has_python"])

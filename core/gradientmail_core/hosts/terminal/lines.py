@@ -79,7 +79,15 @@ class Lines:
         self._last_printed_at = time.monotonic()
         tell(f"{self._name}: {text}")
 
-    def follow(self, before: NodeState, now: NodeState, log: Path, find_remedy: FindRemedy | None = None) -> None:
+    def follow(
+        self,
+        before: NodeState,
+        now: NodeState,
+        log: Path,
+        find_remedy: FindRemedy | None = None,
+        *,
+        has_closing_line: bool = False,
+    ) -> None:
         """Print how a node's state has changed: a restart, its join, a new warning, or its end.
 
         Args:
@@ -87,6 +95,7 @@ class Lines:
             now: The current state.
             log: The node's output, which is quoted if it has failed.
             find_remedy: Is asked first for the remedy of a failure.
+            has_closing_line: Whether the launcher's last line names the steps of a node that finishes a shared job.
         """
         texts = describe_halvings(before, now)
         if now.restarts > before.restarts:
@@ -95,7 +104,8 @@ class Lines:
             texts.append("has joined the training.")
         if now.warning and now.warning != before.warning:
             texts.append(f"warning: {now.warning}")
-        if before.is_running and not now.is_running:
+        is_left_to_closing = has_closing_line and now.has_result and now.has_finished_job
+        if before.is_running and not now.is_running and not is_left_to_closing:
             texts.append(describe_end(now, log, find_remedy))
         for text in texts:
             self.say(f"{now.label}: {text}" if now.label else text)

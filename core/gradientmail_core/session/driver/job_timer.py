@@ -23,6 +23,7 @@ from gradientmail_core.job.share import JobShare
 from gradientmail_core.job.stopwatch import OutsideTraining, divide_command, estimate_from_quiet_steps
 from gradientmail_core.job.verdict import UNTIMED_SHARE, Verdict, agree_on_verdict
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import TRAINING_STATES
+from gradientmail_core.script_hosts.lead import read_lead
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.runtime.wiring import Parts
 from gradientmail_core.sinks.launched_nodes import has_hosts
@@ -284,13 +285,19 @@ class JobTimer:
         elapsed = max(time.monotonic() - self._opened_at, _MIN_SECONDS)
         is_latecomer = untimed_steps > 0 and self._trained_before > self._done_before  # its start has delayed nobody
         outside = OutsideTraining() if is_latecomer else self._measure_outside()
+        if self._done_before and not is_latecomer:  # one machine would need as long to continue the job
+            outside = OutsideTraining(own_seconds=outside.seconds)
         speed_up = min(outside.find_speed_up(fastest_ratio * alone_seconds, elapsed), nodes)
 
         step_worth = min(summary.equivalent_steps / finished, 1.0) if finished else 1.0
         proposal = Verdict(steps, round(step_worth * steps), speed_up, untimed_steps)
         seen_steps = min(finished, summary.own_steps * nodes)
         # A command with hosts shows one machine's verdict, and only that machine's clock agrees with the user's.
-        verdict = proposal if has_hosts() else await agree_on_verdict(host.mailbox, host.clock, proposal, seen_steps)
+        verdict: Verdict | None = proposal
+        if not has_hosts():
+            verdict = await agree_on_verdict(host.mailbox, host.clock, proposal, seen_steps)
+        elif read_lead().is_own:
+            await agree_on_verdict(host.mailbox, host.clock, proposal, steps)  # for `status`
         if verdict is not None:
             starting = outside.seconds / (outside.seconds + elapsed)
             shows_start = self._counts_start and not (is_latecomer or verdict.untimed_steps != untimed_steps)

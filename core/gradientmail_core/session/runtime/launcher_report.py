@@ -45,6 +45,7 @@ class LauncherReport:
                 report(is_unneeded=True)
             case JobSummary():
                 report(is_job_open=event.missing_steps > 0, steps=event.own_steps - self._reported_steps)
-                report(has_finished_job=not event.missing_steps)
+                outcome = event.check.partition(". ")[0]  # `status` has the rest, and a fault has its own warning
+                report(has_finished_job=event.is_finished, outcome=outcome, verdict=event.verdict)
             case SessionSummary():
                 report(has_left=True)

@@ -32,7 +32,7 @@ from gradientmail_core.tools.cli.shared_options import (
     parse_file,
 )
 from gradientmail_core.tools.cli.status_text import format_status
-from gradientmail_core.tools.cli.training_table import format_trainings
+from gradientmail_core.tools.cli.training_table import describe_start, format_trainings
 from gradientmail_core.tools.console import console, write_json, write_text
 
 REFRESH_SECONDS = 5.0
@@ -83,7 +83,8 @@ def show_status(
             corrected = await _correct_clock(connection)
             if corrected is not connection:
                 status = await _read_status(corrected, lease_timeout, json_file, trainings)
-        for line in format_status(status, origin=run.origin, details=details, width=console.width):
+        start = describe_start(connection)
+        for line in format_status(status, origin=run.origin, start=start, details=details, width=console.width):
             console.print(line)
         if len(trainings) > 1:
             legend = "* is shown above. `gradientmail clean` removes trainings by their numbers."
@@ -164,7 +165,7 @@ async def _follow_run(
             raise _no_run_error(connection)
         if json_file is not None:
             await _read_status(connection, lease_timeout, json_file)
-        return describe_history(history, lease_timeout)
+        return replace(describe_history(history, lease_timeout), start=describe_start(connection))
 
     with console.status("reading the commit log"):
         report = await read_report()

@@ -21,22 +21,25 @@ SHOWN_SETTINGS = ("sync_every", "quorum_size", "delta_codec", "commit_codec", "m
 """The settings that the status shows if they differ from the default."""
 
 
-def format_status(status: RunStatus, *, origin: str = "", details: bool = False, width: int = 80) -> Iterator[str]:
+def format_status(
+    status: RunStatus, *, origin: str = "", start: str = "", details: bool = False, width: int = 80
+) -> Iterator[str]:
     """Yield the lines that ``gradientmail status`` prints: progress, machines, the run, and its results.
 
     Args:
         origin: A phrase on how the run was found, if the user hasn't named it.
+        start: When the training was started, and with which command.
         details: Also show the merges of each fragment, and what is stored.
         width: The most characters in a line. Only a long URL or name exceeds it.
     """
-    lines = [*_format_overview(status, origin, details=details), *(_format_details(status) if details else ())]
+    lines = [*_format_overview(status, origin, start, details=details), *(_format_details(status) if details else ())]
     for line in lines:
         margin = INDENT if line.startswith(INDENT) else ""
         wrapped = wrap_words(line.removeprefix(margin), width - len(margin))
         yield from (margin + part for part in wrapped.split("\n"))
 
 
-def _format_overview(status: RunStatus, origin: str, *, details: bool) -> Iterator[str]:
+def _format_overview(status: RunStatus, origin: str, start: str, *, details: bool) -> Iterator[str]:
     """Yield the lines that are always shown, before they are wrapped."""
     yield from status.headlines
     yield from (INDENT + line for line in _format_nodes(status, details=details))
@@ -45,6 +48,8 @@ def _format_overview(status: RunStatus, origin: str, *, details: bool) -> Iterat
     yield f"Run {status.run[:8]} at {_shorten_url(status.url)}"
     if origin:
         yield f"  This is {origin}."
+    if start:
+        yield f"  started {start}"
     yield f"  settings: {', '.join(_format_settings(status.settings))}"
     data = f"{format_count(status.tokens)} {status.data_unit} merged"
     yield f"  {format_count(status.parameters)} parameters, {data} in {count_of(status.merges, 'merge')}"
@@ -123,7 +128,7 @@ def _format_evaluations(outcome: JobOutcome) -> Iterator[str]:
         is_best = evaluation is outcome.best
         if (count - number) % stride == 0 or is_best:
             best_mark = " (best)" if is_best else ""
-            yield f"step {evaluation.step:,}: {outcome.format_value(evaluation)}, on {evaluation.node}{best_mark}"
+            yield f"step {evaluation.step:,}: {outcome.format_metrics(evaluation)}, on {evaluation.node}{best_mark}"
     if stride > 1:
         yield f"--json and --html have all {count:,}"
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from gradientmail_core.events import count_of
+from gradientmail_core.session.admin.command_connection import Connection
 from gradientmail_core.session.admin.training_list import ListedTraining
 from gradientmail_core.ssh.failures import make_printable
 from gradientmail_core.utils.number_formatting import format_bytes
@@ -30,14 +31,27 @@ def format_trainings(trainings: Sequence[ListedTraining], width: int) -> Iterato
         yield ROW.format("", "", "empty", size) + f"{len(empty):,} without a step"
 
 
+def describe_start(connection: Connection) -> str:
+    """Return the date and the command of the training that a connection reads; empty if these weren't stored."""
+    stored = connection.trainings
+    stage = connection.stage
+    for record in stored.history:
+        if record.start and stored.is_part(stored.find_beginning(record.training), stage.number, stage.folder):
+            return f"{_format_date(record.start.time)}: {make_printable(' '.join(record.start.command.split()))}"
+    return ""
+
+
+def _format_date(seconds: float) -> str:
+    return time.strftime("%b %d %H:%M", time.localtime(min(max(seconds, 0.0), LATEST_TIME)))
+
+
 def _format_row(training: ListedTraining, width: int) -> str:
     """Return a training's line. A long command loses its middle, because experiments often differ at its end."""
     number = f"* {training.number}" if training.is_shown else training.number
-    date = time.strftime("%b %d %H:%M", time.localtime(min(max(training.started, 0.0), LATEST_TIME)))
     state: str = training.state
     if training.progress.job_steps and state not in ("finished", "empty"):
         state += f" {100 * training.progress.steps // training.progress.job_steps}%"
-    row = ROW.format(number, date, state, format_bytes(training.size))
+    row = ROW.format(number, _format_date(training.started), state, format_bytes(training.size))
 
     command = make_printable(" ".join(training.command.split()))
     room = max(width - len(row), SHORTEST_COMMAND)

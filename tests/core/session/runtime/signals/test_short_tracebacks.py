@@ -36,3 +36,16 @@ def test_ctrl_c_has_no_traceback(program, tmp_path):
 def test_script_can_catch_it_and_other_errors_keep_their_traceback(tmp_path):
     done = run("try:\n    with session: train(session)\nexcept KeyboardInterrupt:\n    1 / 0", tmp_path)
     assert done.returncode == 1 and "Traceback" in done.stderr and "ZeroDivisionError" in done.stderr
+
+
+@pytest.mark.parametrize(("call", "has_ours"), [("session.step()", False), ("session.step(tokens=-1)", True)])
+def test_our_frames_show_only_if_the_error_is_raised_in_them(call, has_ours, tmp_path):
+    program = f"""
+with session:
+    loader = session.split(range(9))
+    loader.evaluate(lambda: typo, every=2)
+    for _ in loader:
+        {call}
+"""
+    traceback = run(program, tmp_path).stderr.partition("Traceback")[2]
+    assert ("gradientmail_core/" in traceback, "NameError" in traceback) == (has_ours, not has_ours)
