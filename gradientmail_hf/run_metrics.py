@@ -43,7 +43,6 @@ class RunMetrics:
         The final summary only gets the metrics. The logs of evaluations stay as they are.
         """
         if "loss" in logs and self._training.node is not None:
-            self._training.node.report_loss(logs["loss"])
             means = {name: value for name, value in logs.items() if name not in _TOTALS}
             self._training.report_numbers(means, state.global_step)
 

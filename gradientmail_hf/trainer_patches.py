@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final, cast
 
-from torch import nn
+from torch import Tensor, nn
 from transformers import Trainer, TrainerControl
 from transformers.trainer_utils import TrainOutput
 
@@ -101,9 +101,18 @@ class TrainerPatches:
             with self._run.training.step_noise():
                 loss = original(model, inputs, *args, **kwargs)
             self._run.finish_batch()
+            self._report_loss(loss)
             return loss
 
         return count_and_train
+
+    def _report_loss(self, loss: object) -> None:
+        """Pass a batch's loss on for ``status``, because the logs may be 500 steps apart. It is a share of a step's."""
+        node = self._run.training.node
+        if node is not None and isinstance(loss, Tensor) and loss.numel() == 1:
+            trainer = self._run.get_trainer()
+            batches = getattr(trainer, "current_gradient_accumulation_steps", trainer.args.gradient_accumulation_steps)
+            node.report_loss(loss.detach() * batches)
 
     def _wrap_evaluate(self, original: Method) -> Method:
         """Wrap ``evaluate``, so that it scores the weights that the user has chosen, and no node waits for this one."""

@@ -15,6 +15,8 @@ from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTE
 
 LEADING_NUMBERS = ("reward", "loss")
 """The logged numbers that are shown first. Where there is a reward, the loss says little about the progress."""
+_NOT_OF_MODEL = ("_runtime", "_per_second", "_preparation_time", "epoch")
+"""The ``Trainer`` puts numbers with these endings among its metrics."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +76,8 @@ class JobOutcome:
 
     def format_metrics(self, evaluation: EvaluationStatus) -> str:
         """Return all metrics of an evaluation with their values, the main one first."""
-        others = (f"{printable(name)} {value:.5g}" for name, value in evaluation.metrics.items() if name != self.metric)
+        names = (name for name in evaluation.metrics if name != self.metric and not name.endswith(_NOT_OF_MODEL))
+        others = (f"{printable(name)} {evaluation.metrics[name]:.5g}" for name in names)
         return ", ".join([self.format_value(evaluation), *others])
 
     def format_value(self, evaluation: EvaluationStatus) -> str:

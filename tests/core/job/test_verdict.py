@@ -8,7 +8,7 @@ import pytest
 
 from gradientmail_core import Session
 from gradientmail_core.events import JobSummary
-from gradientmail_core.job.verdict import TIMEOUT_SECONDS, Verdict, agree_on_verdict
+from gradientmail_core.job.verdict import TIMEOUT_SECONDS, Verdict, agree_on_verdict, read_verdict
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tools.sim.node import ToyModel
@@ -108,3 +108,12 @@ def test_fast_and_slow_machine_agree_and_speak_of_no_fault(secret, tmp_path, cap
     said = capsys.readouterr().err + caplog.text
     assert fast.verdict and said.count(fast.verdict) == 2
     assert not re.search("crash|is down|stopped responding", said)
+
+
+async def test_status_reads_the_verdict_on_the_longest_job(loop):
+    mailbox = MemoryMailbox()
+    assert await read_verdict(mailbox) is None
+    longer = Verdict(200, 200, 0.7)
+    for verdict in (longer, GOOD):
+        await agree_on_verdict(mailbox, VirtualClock(loop), verdict, verdict.steps)
+    assert await read_verdict(mailbox) == longer and "were slower than it is alone" in str(longer)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.inspect.job_outcome import JobOutcome
+from gradientmail_core.inspect.job_outcome import EvaluationStatus, JobOutcome
 from gradientmail_core.inspect.report import RunReport
 from gradientmail_core.mailbox.prices import BY_NAME
 from gradientmail_core.tools.cli.report_page import encode_report, render_page
@@ -80,3 +80,11 @@ def test_name_of_the_run_stays_text() -> None:
     data = re.search(r'type="application/json">(.*?)</script>', page, re.DOTALL)
     assert data is not None and "<" not in data[1]
     assert json.loads(data[1])["name"] == "Ana's <!--<script> $data"
+
+
+def test_finished_job_shows_its_speed_up_and_all_metrics_of_the_model():
+    metrics = {"eval_loss": 0.5, "eval_accuracy": 0.75, "eval_runtime": 2.0}
+    evaluation = EvaluationStatus(8, 0.5, metrics, "a", 2.0)
+    outcome = JobOutcome("eval_loss", (evaluation,), verdict="Twice as fast.")
+    assert list(outcome.describe()) == ["Last evaluation: eval_loss 0.5, eval_accuracy 0.75 at step 8."]
+    assert outcome.describe_job(8, 8, None).endswith("are merged. Twice as fast.")
