@@ -69,7 +69,7 @@ async def test_store_that_is_down_does_not_hold_the_node(loop):
     [
         (GOOD, r"1\.9 times as fast as the fastest one$"),
         (Verdict(100, 100, 1.1, untimed_steps=90), "in the last 10 steps$"),
-        (POOR, "fastest one, so they saved little or no time"),
+        (POOR, "fastest one, so they were slower than it is alone"),
         (Verdict(100, 55, 1.9), "about 55 steps alone, so they saved little or no time"),
     ],
 )

@@ -222,7 +222,7 @@ def test_ctrl_c_of_a_launcher_does_not_say_that_its_hosts_continue(lines, monkey
     assert "Training continues on b" in lines(NodeInterrupted("a", 5.0), *ending)[-1]
     monkeypatch.setenv(console_messages.REPORT, "file")
     assert "Training continues on b" in lines(*ending)[-1]
-    assert lines(NodeInterrupted("a", 5.0), *ending)[-1].endswith("received.")
+    assert lines(NodeInterrupted("a", 5.0), *ending)[-1].endswith("aren't merged yet.")
 
 
 def test_only_lost_partners_are_reported_as_lost(lines):

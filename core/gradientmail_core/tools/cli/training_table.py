@@ -35,7 +35,7 @@ def describe_start(connection: Connection) -> str:
     """Return the date and the command of the training that a connection reads; empty if these weren't stored."""
     stored = connection.trainings
     stage = connection.stage
-    for record in stored.history:
+    for record in stored.records:
         if record.start and stored.is_part(stored.find_beginning(record.training), stage.number, stage.folder):
             return f"{_format_date(record.start.time)}: {make_printable(' '.join(record.start.command.split()))}"
     return ""

@@ -38,7 +38,7 @@ def test_script_can_catch_it_and_other_errors_keep_their_traceback(tmp_path):
     assert done.returncode == 1 and "Traceback" in done.stderr and "ZeroDivisionError" in done.stderr
 
 
-@pytest.mark.parametrize(("call", "has_ours"), [("session.step()", False), ("session.step(tokens=-1)", True)])
+@pytest.mark.parametrize(("call", "has_ours"), [("session.step()", False), ("session.split(None)", True)])
 def test_our_frames_show_only_if_the_error_is_raised_in_them(call, has_ours, tmp_path):
     program = f"""
 with session:
