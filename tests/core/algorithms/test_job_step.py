@@ -27,9 +27,7 @@ def step(gain, earlier, delta=DELTA, role="matrix", boost=1.0, nodes=16):
         pytest.param(16, 0 * DELTA, {}, 4, id="independent deltas are added from the first round on"),
         pytest.param(1, OTHER, {}, 1, id="a common correction is averaged"),
         pytest.param(1, 5 * DELTA, {}, 4, id="a common direction that continues is added"),
-        pytest.param(
-            1, 5 * DELTA, {"role": "head"}, 1 + 3 / 16, id="for rows of tokens, only the lasting share"
-        ),
+        pytest.param(1, 5 * DELTA, {"role": "head"}, 1 + 3 / 16, id="for rows of tokens, only the lasting share"),
         pytest.param(16, -DELTA, {}, 1, id="a reversal is averaged"),
         pytest.param(16, DELTA, {"boost": 0.0}, 1, id="and so is the end"),
     ],

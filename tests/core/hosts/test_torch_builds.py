@@ -174,6 +174,26 @@ def test_older_driver_gets_the_last_release_that_it_runs(tmp_path, source):
     assert not (tmp_path / "tried").exists()
 
 
+@needs_uv
+@on_linux
+def test_older_driver_behind_a_mirror_gets_the_last_release_for_it_on_pypi(tmp_path, source):
+    add_cards(source, "A100", driver="570.1")
+    for version in ("2.16.0", "2.11.0"):
+        add_torch(source, version, "assert False, 'The driver is too old'")
+    add_torch(source, "2.10.0")
+    assert install(tmp_path, "torch==2.16.0")["versions"] == {"torch": "2.10.0"}
+
+
+@needs_uv
+@on_linux
+def test_companion_without_the_hosts_build_is_replaced_by_an_earlier_release(tmp_path, source):
+    add_cards(source, "A100", driver="570.1")
+    add_torch(source, "2.14.1+cu126")
+    write_wheel(source, "torchvision", "0.29.1+cu126", "", "Requires-Dist: torch==2.14.1")
+    outcome = install(tmp_path, "torch==2.14.1", "torchvision==0.29.2")
+    assert outcome["versions"]["torchvision"] == "0.29.1+cu126" and not outcome["failures"]
+
+
 def test_gpu_host_without_a_compiler_is_told_the_command(source, monkeypatch):
     monkeypatch.delenv("CC", raising=False)
     monkeypatch.setattr(compiling, "find_program", lambda name: name == "dnf")

@@ -96,7 +96,9 @@ def list_media_folders(prepared: Path, repository: Path) -> list[Path]:
     if not _MEDIA.search((prepared / _INFO).read_bytes()):
         return []
     parents = (repository / "snapshots", prepared.parents[3] / "downloads" / "extracted")
-    pattern = re.compile(b"(?:%b)/[0-9a-f]{40,64}(?=/)" % b"|".join(re.escape(os.fsencode(path)) for path in parents))
+    # The hub's client follows links, as from a home to a larger disk.
+    spellings = {re.escape(os.fsencode(path)) for parent in parents for path in (parent, parent.resolve())}
+    pattern = re.compile(b"(?:%b)/[0-9a-f]{40,64}(?=/)" % b"|".join(spellings))
     found: set[bytes] = set()
     for name, file in list_prepared_files(prepared).items():
         if file.size:

@@ -284,13 +284,14 @@ class HubSupply:
         files = cache.list_prepared_files(prepared)
         if not files:
             return _WAIT if may_come else {}
-        folders = cache.list_media_folders(prepared, self._hub_cache / question.repository)
+        repository = self._find_repository(question) or self._hub_cache / question.repository
+        folders = cache.list_media_folders(prepared, repository)
         media = {folder: cache.list_snapshot(folder) for folder in folders}
         if sum(map(len, media.values())) > MOST_MEDIA_FILES:
             question.host.say_once(
                 f"{question.title} has too many files to lend. If it needs a key, add --env HF_TOKEN."
             )
-            return {}
+            return {"is_refused": True}
         offered = {str(folder): _offer(question, str(folder), folder, media[folder])["files"] for folder in folders}
         return {**_offer(question, "/".join(prepared.parts[-4:]), prepared, files), "media": offered}
 

@@ -21,6 +21,7 @@ _REMEDIES: Final = {
     "activate: No such|open .*activate|conda: (command )?not found": "Remove the line that activates an environment, "
     "and activate that before `gradientmail run`.",
     "support .?nn.DataParallel": "Add --each-gpu, so that each of its cards trains by itself.",
+    "(?i)address already in use": "If the script starts a process for each card itself, add --no-each-gpu.",
     r"Failed to find C compiler|Python\.h: No such": "Install gcc and Python's headers there.",
     "No module named": "If the module is yours, add --include PATH for its folder. With --python, install it there.",
     "FileNotFoundError|No such file": "If the file is outside of this folder, add --include PATH, and give the script "
@@ -69,6 +70,8 @@ def describe_end(state: NodeState, log: Path, find_remedy: FindRemedy | None = N
             f"All its output is in {os.path.relpath(log)}."
         )
     advice = advise_on_memory(state, excerpt)
+    if state.label and advice is not None:
+        advice += " If the model needs all cards of the machine at once, add --no-each-gpu."
     if advice is None:
         own_remedy = find_remedy and find_remedy(quote_end(output, 20))  # an ImportError can take a dozen lines
         advice = f"{own_remedy or _match_remedy(excerpt)} {TRY_AGAIN}".lstrip()

@@ -6,7 +6,9 @@ from typing import Final
 
 from gradientmail_core.script_hosts.hosts import Hosts
 
-_OPTIONS: Final = {f"--{field.name.replace('_', '-')}": field.name for field in fields(Hosts)}
+_OPTIONS: Final = {f"--{field.name.replace('_', '-')}": field.name for field in fields(Hosts)} | {
+    "--no-each-gpu": "each_gpu"
+}
 _FLAG: Final = re.compile(r"(?<![\w-])--[a-z-]+")
 
 

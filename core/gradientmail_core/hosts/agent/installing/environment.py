@@ -166,7 +166,7 @@ class Environment:
             for framework, output in self._find_gpu_errors(self._given_versions, gpus).items():
                 warnings.append(
                     f"the {TITLES[framework]} of --python can't use its GPU:{quote_error(output)} "
-                    f"So {TITLES[framework]} trains on its CPU, if at all. Without --python, it gets a suitable build."
+                    "So the script may fail, or train on the CPU. Without --python, it gets a suitable build."
                 )
         (self._root / "bin").mkdir(exist_ok=True)
         for name in ("python", "python3"):

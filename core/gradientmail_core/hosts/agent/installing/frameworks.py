@@ -10,7 +10,15 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.hosts.agent.installing import uv
 from gradientmail_core.hosts.agent.installing.gpu_facts import VISIBLE, GpuFacts, try_gpus
 from gradientmail_core.hosts.agent.installing.installer import TORCH_INDEX, Installer, read_name
-from gradientmail_core.hosts.agent.installing.torch_builds import AUTO, EARLIER, PLAIN, USUAL, OwnTorch, order_builds
+from gradientmail_core.hosts.agent.installing.torch_builds import (
+    AUTO,
+    EARLIER,
+    PLAIN,
+    USUAL,
+    OwnTorch,
+    find_end_on_pypi,
+    order_builds,
+)
 from gradientmail_core.hosts.agent.tools import ToolFailed, Tools, quote_end
 
 TITLES = {"torch": "PyTorch", "mlx": "MLX"}
@@ -61,7 +69,7 @@ class Frameworks:
             if not gpu_error:
                 if OwnTorch(version).release < own.release:
                     companions = [self._match_release(line, version, options) for line in companions]
-                return self._install_companions(companions, version.partition("+")[2], options)
+                return self._install_companions(companions, version, options)
             gpu_errors[version] = gpu_error
             self._installer.keep_only(before)
 
@@ -137,11 +145,14 @@ class Frameworks:
                 version = self._installer.resolve([f"torch<{own.version}"], "--no-deps", *options).get("torch", "")
                 if version.endswith(f"+{build}"):
                     found.append((version, options))
+        end = find_end_on_pypi(builds)  # a host may reach only a mirror of PyPI
+        if end and (version := self._installer.resolve([f"torch<{end},<{own.version}"], "--no-deps").get("torch", "")):
+            found += [] if "+" in version else [(version, [])]
         found.sort(key=lambda attempt: OwnTorch(attempt[0]).release, reverse=True)
         return [(f"torch=={version}", options) for version, options in found[:EARLIER_ATTEMPTS]]
 
     def _match_release(self, requirement: str, torch: str, options: Sequence[str]) -> str:
-        """Return the line for the release of a companion that goes with this earlier ``torch``, if it has one."""
+        """Return the line for the release of a companion that goes with this ``torch``, if it has one."""
         name = read_name(requirement)
         newest = requirement.partition("+")[0].replace("==", "<=")
         version = self._installer.resolve([f"torch=={torch}", newest], *options).get(name)
@@ -155,14 +166,15 @@ class Frameworks:
             return False
         return True
 
-    def _install_companions(self, requirements: Sequence[str], build: str, options: Sequence[str]) -> None:
+    def _install_companions(self, requirements: Sequence[str], torch: str, options: Sequence[str]) -> None:
         """Install packages that are compiled for a build of PyTorch, in that build if they have one.
 
         Args:
             requirements: The lines for these packages.
-            build: What follows the plus in the version of the installed PyTorch.
+            torch: The version of the installed PyTorch.
             options: The options of uv with which that was installed.
         """
+        build = torch.partition("+")[2]
         for requirement in requirements:
             name = read_name(requirement)
             is_pinned = " @ " not in requirement
@@ -173,6 +185,9 @@ class Frameworks:
             error = self._installer.failures.get(name)
             if error is None:
                 continue
+            # A release may serve several of PyTorch, and exist only in the builds of the last.
+            if (earlier := self._match_release(plain, torch, options)).endswith(f"+{build}"):
+                self._installer.install_each([earlier], "--no-deps", *options)
             for other_options in dict.fromkeys([tuple(options), ()]):
                 if name in self._installer.failures:
                     self._installer.install_each([plain], "--no-deps", *other_options)
@@ -211,6 +226,8 @@ class Frameworks:
 
 def quote_error(output: str) -> str:
     """Return the error at the end of a Python program's output, without the traceback, to quote it in a message."""
+    if compiler_error := re.search(r"(?m)^nvrtc: error.*", output):  # it follows the kernel's whole source
+        return quote_end(compiler_error[0])
     errors = list(re.finditer(r"(?m)^[\w.]+(Error|Exception)\b", output))
     if not errors:
         return quote_end(output, 4)

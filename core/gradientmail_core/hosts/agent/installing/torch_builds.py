@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from gradientmail_core.hosts.agent.installing.gpu_facts import GpuFacts
@@ -30,6 +31,7 @@ _ROCM_BUILDS = (
     "rocm6.0",
 )
 _ON_PYPI = (
+    ((2, 15), "cu132"),
     ((2, 11), "cu130"),
     ((2, 8), "cu128"),
     ((2, 7), "cu126"),
@@ -105,6 +107,12 @@ def order_builds(own: OwnTorch, gpus: GpuFacts, has_own_index: bool) -> list[str
             builds += like_pypi if build == on_pypi else [build]
     # These tables may be out of date, and if nothing works, a real error says more than they do.
     return [*builds, USUAL, AUTO] if PLAIN in builds else [*builds, EARLIER, USUAL, AUTO]
+
+
+def find_end_on_pypi(builds: Collection[str]) -> str | None:
+    """Return the release from which on PyPI has none of these builds; None if there is no such end."""
+    ends = (_ON_PYPI[place][0] for place, (_, build) in enumerate(_ON_PYPI[1:]) if build in builds)
+    return next(("{}.{}".format(*release) for release in ends), None)
 
 
 def _split(build: str) -> tuple[int, int]:

@@ -42,6 +42,8 @@ def load_builder(call: Call) -> object:
         if offer.get("files"):
             downloaded_datasets.discard(call.repository)
             return _open_prepared(call, place, offer["files"], offer["media"])
+        if offer.get("is_refused"):  # the terminal has said why
+            return call.run()
     try:
         return call.run()
     except OSError:
