@@ -76,8 +76,9 @@ class JobOutcome:
 
     def format_metrics(self, evaluation: EvaluationStatus) -> str:
         """Return all metrics of an evaluation with their values, the main one first."""
-        names = (name for name in evaluation.metrics if name != self.metric and not name.endswith(_NOT_OF_MODEL))
-        others = (f"{printable(name)} {evaluation.metrics[name]:.5g}" for name in names)
+        metrics = {printable(name): value for name, value in evaluation.metrics.items()}
+        names = (name for name in metrics if name != self.metric and not name.endswith(_NOT_OF_MODEL))
+        others = (f"{name} {metrics[name]:.5g}" for name in names)
         return ", ".join([self.format_value(evaluation), *others])
 
     def format_value(self, evaluation: EvaluationStatus) -> str:

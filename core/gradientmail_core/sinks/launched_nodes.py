@@ -4,8 +4,7 @@ import os
 import re
 from typing import Final
 
-from gradientmail_core.script_hosts.host_arguments import is_on_host
-from gradientmail_core.utils.launch_environment import HOSTS, REPORT
+from gradientmail_core.utils.launch_environment import ASSIGNED_MAILBOXES, HOSTS, REPORT
 
 _HOST_NODE: Final = re.compile(r".+-[0-9a-f]{4}(-gpu\d+)?")
 """The name that a launcher gives a host's node. A node that names itself has six digits."""
@@ -19,7 +18,7 @@ def has_hosts() -> bool:
 
 def is_summed_up_by_launcher() -> bool:
     """Return whether this is the user's computer, whose launcher ends with a line on the job and all its hosts."""
-    return has_hosts() and REPORT in os.environ and not is_on_host()
+    return has_hosts() and REPORT in os.environ and ASSIGNED_MAILBOXES not in os.environ
 
 
 def is_host_node(name: str) -> bool:

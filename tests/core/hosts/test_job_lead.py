@@ -151,4 +151,4 @@ def test_faster_host_with_two_processes_takes_the_batch_of_this_computer(lab, us
 
     output = user.run("--on", "gpu", *PYTHON, "--min-nodes=2", "--", "torchrun", "--standalone", "train.py").finish()
 
-    assert (user.project / "steps").read_text() == "12" and "gpu: finished" in output
+    assert (user.project / "steps").read_text() == "12" and " on gpu." in output

@@ -102,7 +102,7 @@ def test_lost_host_is_named_as_in_status_and_at_the_end(lab, user):
     host.kill()
     user.let_go(None)
 
-    *_, last = command.finish().splitlines()
+    *_, last, _ = command.finish().splitlines()
     assert re.fullmatch(r"GradientMail: gpu: was lost after at least \d+ steps?, and hasn't come back\.", last)
     assert "All 100 steps are merged" in command.output and not lab.find_leftovers()
 
@@ -335,7 +335,7 @@ def test_end_waits_for_a_spare_host_only_if_it_has_a_task(lab, user, has_task):
         user.let_go("gpu")
 
     output = command.finish()
-    assert ("gpu: finished" in output) == has_task and ("gpu: needn't load" in output) != has_task
+    assert ("gpu: stopped" in output) != has_task and ("gpu: needn't load" in output) != has_task
     assert (host.home / "done").exists() and not lab.find_leftovers()
 
 
@@ -362,7 +362,7 @@ def test_host_that_was_left_out_is_named_at_the_end(lab, user):
     command = user.run("--on", "gpu", "--python", f"{sys.prefix}/missing", *TRAIN)
     command.wait_until(lambda: "gpu: left out." in command.output)
     user.let_go(None)
-    assert "gpu: was left out." in command.finish().splitlines()[-2]
+    assert "gpu: was left out." in " ".join(command.finish().splitlines()[-3:])
 
 
 def test_launcher_without_a_working_host_fails(lab, user):

@@ -162,4 +162,4 @@ def test_loop_trains_after_its_advice_is_followed(lab, user):
     command = user.run("--on", "gpu-2", *PYTHON, *TRAIN)
     command.wait_until((user.find_copy("gpu-2") / "trained").exists)
     user.let_go(None)
-    assert "gpu-2: finished" in command.finish()
+    assert " on gpu-2." in command.finish()

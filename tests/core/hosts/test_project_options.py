@@ -107,5 +107,5 @@ def test_command_needs_no_flags(lab, user):
     user.write("old.ckpt", "large")
     user.write("pyproject.toml", f"[tool.gradientmail]\non = 'gpu'\npython = '{sys.prefix}'\nexclude = ['*.ckpt']")
 
-    assert "gpu: finished" in user.run("--min-nodes=2", *TRAIN).finish()
+    assert " on gpu." in user.run("--min-nodes=2", *TRAIN).finish()
     assert not (user.find_copy("gpu") / "old.ckpt").exists()
