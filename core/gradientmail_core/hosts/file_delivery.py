@@ -1,6 +1,7 @@
 """Sends a host the files that it lacks, and tells the user about them."""
 
 import os
+import re
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +21,8 @@ from gradientmail_core.utils.number_formatting import format_bytes
 
 GIT_COMMIT: Final = "the git commit"
 """The name under which the record of the project's commit travels with the packages. It is too small to mention."""
+_LOG: Final = re.compile(r"\.(log|out)$|/lightning_logs/|\.tfevents\.")
+"""Matches the paths of files that a trainer writes all the time."""
 LEAST_ANNOUNCED_BYTES: Final = 20 * 10**6
 """Less is over in seconds. If it isn't, the progress is shown anyway."""
 
@@ -60,7 +63,7 @@ class FileDelivery:
             self._announce(transfer, local_packages)
             self._note_progress(0, transfer.size)
             transfer.send(self._host.address, self._root, has_rsync=self._greeting["has_rsync"])
-        changed = [os.path.relpath(path) for path in transfer.find_changed() if not path.endswith((".log", ".out"))]
+        changed = [os.path.relpath(path) for path in transfer.find_changed() if not _LOG.search(path)]
         if changed:
             self._lines.say(f"warning: it got newer files than the training began with: {join_names(changed)}.")
 

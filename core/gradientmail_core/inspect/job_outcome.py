@@ -157,7 +157,9 @@ class OutcomeReader:
         curves = merge_curves(log for log in self._logs.values() if isinstance(log, LoggedNumbers))
         logged = {printable(name): curves[name] for name in (*LEADING_NUMBERS, *sorted(curves)) if name in curves}
         return replace(
-            describe_outcome(self._decisions, self._kept), logged=logged, verdict=f"{verdict}." if verdict else ""
+            describe_outcome(self._decisions, self._kept),
+            logged=logged,
+            verdict=f"{verdict.headline}." if verdict else "",
         )
 
     async def _read_logs(self) -> None:

@@ -69,6 +69,15 @@ class Verdict:
         """Whether the machines have reached the loss clearly sooner than one machine would have."""
         return self.speed_up * self.equivalent_steps >= LEAST_SPEED_UP * self.steps
 
+    @property
+    def headline(self) -> str:
+        """A sentence with the speed-up, without advice."""
+        speed_up = math.floor(round(10 * self.speed_up, 3)) / 10  # rounding up would promise too much
+        text = f"Together, the machines trained about {speed_up:.1f} times as fast as the fastest one"
+        if self.untimed_steps:
+            text += f" in the last {count_of(self.steps - self.untimed_steps, 'step')}"
+        return text
+
     def __str__(self) -> str:
         return self.describe()
 
@@ -79,10 +88,7 @@ class Verdict:
             following: The fraction of this node's time that went into hooks for the steps of other nodes.
             starting: The fraction of the command's time that went into its start; None if the speed-up leaves that out.
         """
-        speed_up = math.floor(round(10 * self.speed_up, 3)) / 10  # rounding up would promise too much
-        text = f"Together, the machines trained about {speed_up:.1f} times as fast as the fastest one"
-        if self.untimed_steps:
-            text += f" in the last {count_of(self.steps - self.untimed_steps, 'step')}"
+        text = self.headline
         if starting is not None:
             text += ", counting the start"
         if self.is_worth_it or 2 * self.untimed_steps > self.steps:  # the end of a job says little about all of it

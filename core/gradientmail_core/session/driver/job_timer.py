@@ -285,8 +285,9 @@ class JobTimer:
         elapsed = max(time.monotonic() - self._opened_at, _MIN_SECONDS)
         is_latecomer = untimed_steps > 0 and self._trained_before > self._done_before  # its start has delayed nobody
         outside = OutsideTraining() if is_latecomer else self._measure_outside()
-        if self._done_before and not is_latecomer:  # one machine would need as long to continue the job
-            outside = OutsideTraining(own_seconds=outside.seconds)
+        if self._done_before and not is_latecomer:  # one machine would have to load the stored training, too
+            joining = self._opened_at - self._started_at
+            outside = OutsideTraining(outside.own_seconds + joining, outside.added_seconds - joining)
         speed_up = min(outside.find_speed_up(fastest_ratio * alone_seconds, elapsed), nodes)
 
         step_worth = min(summary.equivalent_steps / finished, 1.0) if finished else 1.0
