@@ -25,7 +25,7 @@ class GameWatch:
 
     def note_update(self, optimizer: Optimizer) -> None:
         """Note that an optimizer has just stepped."""
-        # Gradients are disabled during a backward pass, in which layer-wise optimizers step for one loss.
+        # Layer-wise optimizers share one loss, but step during its backward pass. PyTorch disables gradients there.
         if self.is_game or len(self._optimizers) < 2 or not torch.is_grad_enabled():
             return
         if not self._gradients:

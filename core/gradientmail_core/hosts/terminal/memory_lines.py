@@ -50,7 +50,10 @@ def advise_on_memory(state: NodeState, excerpt: str) -> str | None:
                 f"a smaller batch. Otherwise {_OTHER_MACHINE}."
             )
     elif "unable to find an engine" in excerpt and state.shortage["batch"] == 1:
-        return "Either its memory is too small for one sample, or its LD_LIBRARY_PATH leads to another cuDNN."
+        return (
+            "cuDNN fails even with one sample. Check that the host's LD_LIBRARY_PATH names no other cuDNN than "
+            "PyTorch's own. Otherwise its memory is too small."
+        )
     elif state.shortage["batch"]:
         return (
             "Its memory is too small even for one sample at a time. Stop all, and save memory with gradient "

@@ -1,4 +1,4 @@
-"""Triton compiles a C file at its first kernel, and TRL's loss is one. This checks a GPU host for what that needs."""
+"""Checks that a GPU host has a C compiler and Python's headers. Triton needs both, and TRL's loss uses Triton."""
 
 from __future__ import annotations
 
