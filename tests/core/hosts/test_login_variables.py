@@ -117,6 +117,13 @@ def test_active_environment_redirects_nothing():
         assert remove_redirections(variables, python) == kept | paths
 
 
+def test_libraries_of_the_hosts_own_packages_stay_with_its_own_python():
+    folders = "/usr/local/lib/python3.12/dist-packages/torch/lib:/cuda/lib:/own/site-packages/nvidia/cudnn/lib"
+    variables = {"LD_LIBRARY_PATH": folders}
+    assert remove_redirections(variables, None) == {"LD_LIBRARY_PATH": "/cuda/lib"}
+    assert remove_redirections(variables, "/usr/bin/python3") == variables
+
+
 def test_path_keeps_its_folders_and_the_order_of_the_login():
     assert merge_paths("/tools:/usr/bin", "/cuda:/sbin:/usr/bin:/snap") == "/cuda:/tools:/usr/bin:/snap"
     assert merge_paths("/usr/bin", "") == "/usr/bin"

@@ -25,6 +25,8 @@ _REDIRECTING = re.compile(
 )
 """These would choose another run, another Python or other packages, or make the script part of another job."""
 _ACTIVE_ENVIRONMENT = re.compile(r"VIRTUAL_ENV|CONDA_PREFIX(_\d+)?")
+_OF_PACKAGES = re.compile(r"/(site|dist)-packages/")
+"""NVIDIA's images have their own PyTorch in ``LD_LIBRARY_PATH``. Any other PyTorch would load its libraries."""
 _SYSTEM_PREFIXES = ("", "/usr", "/usr/local")
 # On a Mac, only a profile adds /usr/local/bin.
 _SYSTEM_FOLDERS = re.compile(r"(/usr)?/s?bin" if sys.platform == "darwin" else r"(/usr(/local)?)?/(s?bin|games)")
@@ -115,6 +117,8 @@ def remove_redirections(variables: Mapping[str, str], python: str | None) -> dic
             parts.sort(key=is_in_environment)
         elif not name.endswith("_EXE"):  # conda's own place
             parts = [part for part in parts if not is_in_environment(part)]
+        if name == "LD_LIBRARY_PATH" and not python:
+            parts = [part for part in parts if not _OF_PACKAGES.search(part)]
         if parts and not _REDIRECTING.fullmatch(name):
             kept[name] = ":".join(parts)
     return kept
