@@ -58,3 +58,11 @@ def test_pause_and_kill_reach_a_rank_in_a_session_of_its_own(tmp_path):
     finally:
         node.stop(signal.SIGKILL)
     wait_until(lambda: read_state() == "Z")
+
+
+def test_torchrun_is_told_to_wait_for_the_whole_grace_period(tmp_path):
+    words = ["/bin/sh", "-c", "echo $TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]
+    node = Node(NodeCommand(words, {}, str(tmp_path), 120, tmp_path / "log"))
+    while node.state.is_running:
+        time.sleep(0.02)
+    assert (tmp_path / "log").read_text() == "125\n"

@@ -108,6 +108,8 @@ class Node:
         """
         command = self.command
         variables = {**command.variables, HALVINGS: " ".join(shortage["work"] for shortage in state.earlier_shortages)}
+        # Otherwise torchrun kills its ranks 30 seconds after a signal, however long the grace period is.
+        variables.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(round(command.grace + EXIT_SECONDS)))
         with ExitStack() as cleanup:
             # A host's model is fetched only if its reports arrive, so they share a disk with it.
             parent = command.log.parent.absolute() if command.log else None
