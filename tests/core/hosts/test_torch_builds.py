@@ -194,6 +194,16 @@ def test_companion_without_the_hosts_build_is_replaced_by_an_earlier_release(tmp
     assert outcome["versions"]["torchvision"] == "0.29.1+cu126" and not outcome["failures"]
 
 
+@needs_uv
+@on_linux
+def test_torchaudio_for_another_cuda_is_left_out_beside_a_pytorch_from_pypi(tmp_path, source):
+    add_cards(source, "A100", driver="570.1")
+    add_torch(source, "2.10.0")
+    write_wheel(source, "torchaudio", "2.11.0", "raise OSError('libcudart.so.13: cannot open shared object file')")
+    outcome = install(tmp_path, "torch==2.16.0", "torchaudio==2.11.0")
+    assert outcome["versions"] == {"torch": "2.10.0"} and "libcudart.so.13" in outcome["failures"]["torchaudio"]
+
+
 def test_gpu_host_without_a_compiler_is_told_the_command(source, monkeypatch):
     monkeypatch.delenv("CC", raising=False)
     monkeypatch.setattr(compiling, "find_program", lambda name: name == "dnf")

@@ -184,6 +184,10 @@ class Frameworks:
             self._installer.install_each([exact], "--no-deps", *options)
             error = self._installer.failures.get(name)
             if error is None:
+                # From 2.11 on, torchaudio accepts any PyTorch, although PyPI has it for only one version of CUDA.
+                if name == "torchaudio" and not build and (import_error := self._try_import(name)):
+                    self._installer.keep_only(before)
+                    self._installer.failures[name] = import_error
                 continue
             # A release may serve several of PyTorch, and exist only in the builds of the last.
             if (earlier := self._match_release(plain, torch, options)).endswith(f"+{build}"):
@@ -192,17 +196,17 @@ class Frameworks:
                 if name in self._installer.failures:
                     self._installer.install_each([plain], "--no-deps", *other_options)
             # Libraries import these if they are there, so one of another build would break scripts that don't need it.
-            if name in _CHECKS_BUILD and name not in self._installer.failures and not self._can_import(name):
+            if name in _CHECKS_BUILD and name not in self._installer.failures and self._try_import(name):
                 self._installer.keep_only(before)
                 self._installer.failures[name] = error
 
-    def _can_import(self, module: str) -> bool:
-        """Return whether the environment's Python can import a module."""
+    def _try_import(self, module: str) -> str:
+        """Import a module in the environment's Python, and return the error; an empty string if it works."""
         try:
             self._tools.run(self._installer.python, "-c", f"import {module}")
-        except ToolFailed:
-            return False
-        return True
+        except ToolFailed as error:
+            return quote_error(error.cause)
+        return ""
 
     def _explain(self, framework: str, output: str, install_errors: Sequence[str]) -> ConfigurationError:
         """Return the error for a framework that can't use the GPUs.
