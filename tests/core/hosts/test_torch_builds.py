@@ -222,6 +222,18 @@ def test_python_without_headers_stays_if_uv_has_no_other_and_is_named(tmp_path, 
     assert outcome["torch_build"] == "cu128" and "its Python has no headers" in outcome["warnings"][0]
 
 
+@needs_uv
+def test_headers_are_named_for_the_version_of_the_given_python(tmp_path, source, monkeypatch):
+    add_cards(source, "L4")
+    add_torch(source, "2.9.1+cu128")
+    monkeypatch.setattr(compiling, "_FIND_HEADER", "raise OSError")
+    monkeypatch.setattr(compiling, "find_program", lambda name: name == "apt-get")
+    subprocess.run([UV, "venv", "-q", "--no-cache", "-p", sys.executable, tmp_path / "own"], check=True)
+    environment = Environment(tmp_path, tmp_path, "own", Tools())
+    environment.describe()
+    assert environment.install("3.99", ["torch==2.9.1"])["warnings"][0].endswith(f" python{PYTHON}-dev")
+
+
 def test_broken_driver_is_named(source):
     write_program(source / "nvidia-smi", "echo 'Driver/library version mismatch'; exit 18")
     assert read_gpu_facts(Tools()) == GpuFacts(obstacle="nvidia-smi fails: Driver/library version mismatch")

@@ -71,6 +71,7 @@ class Environment:
         self._tools = tools
         self._folder = root / ("extra" if self._is_given else "environment")
         self._stamp = self._folder / "installed.json"
+        self._given_python_version = ""
         self._given_sites: dict[str, Path] = {}
         self._given_versions: dict[str, str] = {}
         self.python = _find_python(given) if given else self._folder / "bin" / "python"
@@ -100,6 +101,7 @@ class Environment:
             raise ConfigurationError(f"The Python of --python doesn't run:{quote_end(str(error))}", remedy) from error
         if description["python"] < OLDEST_PYTHON:
             raise ConfigurationError("{} is Python {}.{}.".format(self.python, *description["python"]), remedy)
+        self._given_python_version = "{}.{}".format(*description["python"])
         packages = description["packages"]
         self._given_sites = {read_name(name): Path(site) for name, _, site in reversed(packages)}
         self._given_versions = {read_name(name): version for name, version, _ in reversed(packages)}
@@ -161,7 +163,7 @@ class Environment:
             warnings += [f"its index {address} doesn't answer." for address in installer.dead_sources]
 
         if needs_headers and not has_headers(self._tools, self.python):
-            warnings.append(warn_of_headers(outcome["python"] or version))
+            warnings.append(warn_of_headers(outcome["python"] or self._given_python_version))
         if self._is_given:
             for framework, output in self._find_gpu_errors(self._given_versions, gpus).items():
                 warnings.append(
