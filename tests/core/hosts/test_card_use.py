@@ -1,5 +1,6 @@
 """Which commands get a node for each card of a host, and that a node's signals reach all of its ranks."""
 
+import os
 import signal
 import sys
 import time
@@ -10,11 +11,20 @@ import pytest
 from gradientmail_core.hosts.agent.node import Node, NodeCommand
 from gradientmail_core.hosts.card_use import uses_one_card
 from gradientmail_core.hosts.options.settings import Settings
+from gradientmail_core.launcher.process import STARTUP
 
 LAUNCHER = """
 import os, subprocess, sys
 rank = "import os, time; open('rank', 'w').write(str(os.getpid())); time.sleep(60)"
 subprocess.run([sys.executable, "-S", "-c", rank], env={**os.environ, "LOCAL_RANK": "0"}, start_new_session=True)
+"""
+SLOW_TO_LEAVE = """
+import pathlib, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+pathlib.Path("ready").touch()
+signal.sigwait([signal.SIGTERM])
+time.sleep(6)
+pathlib.Path("left").touch()
 """
 
 
@@ -66,3 +76,15 @@ def test_torchrun_is_told_to_wait_for_the_whole_grace_period(tmp_path):
     while node.state.is_running:
         time.sleep(0.02)
     assert (tmp_path / "log").read_text() == "125\n"
+
+
+@pytest.mark.long
+def test_script_under_accelerate_launch_gets_the_whole_grace_period(tmp_path):
+    (tmp_path / "train.py").write_text(SLOW_TO_LEAVE)
+    words = [str(Path(sys.executable).with_name("accelerate")), "launch", "--cpu", "train.py"]
+    node = Node(NodeCommand(words, {**os.environ, "PYTHONPATH": str(STARTUP)}, str(tmp_path), 60, tmp_path / "log"))
+    while node.state.is_running:
+        if (tmp_path / "ready").exists():
+            node.stop()
+        time.sleep(0.05)
+    assert (tmp_path / "left").exists(), (tmp_path / "log").read_text()

@@ -34,6 +34,7 @@ OLDER_SEEDS = "_GRADIENTMAIL_OLDER_SEEDS"
 """Set if the mailbox holds a run that has begun with the older seeding scheme."""
 LOADED_FILES = "gradientmail_core.utils.loaded_files"
 CHAT_TEMPLATES = "transformers.utils.chat_template_utils"
+ACCELERATE_LAUNCH = "accelerate.commands.launch"
 
 _LOOP_CHOICES = """
  # Only if your loop has it (the names are those of your variables, in the function that calls split):
@@ -139,6 +140,7 @@ class Hooks(ImportHooks):
             "mlx.optimizers.optimizers": self._guard_mlx,
             "datasets.iterable_dataset": _seed_stream_shuffle,
             CHAT_TEMPLATES: self._keep_first_day,
+            ACCELERATE_LAUNCH: _grant_grace_period,
             "gradientmail_hf.accelerate": self._yield_to_session,
             "gradientmail_core.session.session": lambda module: self._patch_join(module.Session),
             "gradientmail_core.session.node_session": lambda module: self._patch_join(module.NodeSession),
@@ -333,7 +335,7 @@ def install() -> None:
         _watch_loaded_files()
     hooks = Hooks()
     if RANDOM_STATES in os.environ:  # the script runs as on the user's computer, which has none of these changes
-        hooks.changes = {name: change for name, change in hooks.changes.items() if name == CHAT_TEMPLATES}
+        hooks.changes = {name: hooks.changes[name] for name in (CHAT_TEMPLATES, ACCELERATE_LAUNCH)}
         hooks.install()
     else:
         hooks.install()
@@ -383,6 +385,20 @@ def _seed_stream_shuffle(module: Any) -> None:
         return original(stream, seed, *args, **kwargs)
 
     _wrap(module.IterableDataset, "shuffle", shuffle)
+
+
+def _grant_grace_period(module: Any) -> None:
+    """Patch ``accelerate launch``, which would kill the script five seconds after a signal, with its last steps unsent.
+
+    Our own launcher kills it once the grace period is over.
+    """
+
+    def stop(script: Any) -> None:
+        if script.poll() is None:
+            script.terminate()
+        script.wait()
+
+    module._terminate_process_tree = stop
 
 
 def _wrap(owner: object, name: str, around: Callable[..., object]) -> None:
