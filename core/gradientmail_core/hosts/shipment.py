@@ -17,7 +17,7 @@ from gradientmail_core.hosts.store import Access
 from gradientmail_core.hosts.supplies import Recipient, Supplies
 from gradientmail_core.hosts.terminal.lines import Lines
 from gradientmail_core.launcher.process import STARTUP
-from gradientmail_core.launcher.startup.gradientmail_hooks import WITHHELD
+from gradientmail_core.launcher.startup.gradientmail_hooks import OWN_GPU, WITHHELD
 from gradientmail_core.launcher.startup.gradientmail_hub import LENDER, LENT_LIST
 from gradientmail_core.ssh.link import Link
 from gradientmail_core.ssh.program import PACKAGE
@@ -102,6 +102,9 @@ class Shipment:
         variables[LENDER] = f"{self._supplies.hub.admit(self._lines)} {relay_socket}"
         if settings.script is not None:
             variables[RANDOM_STATES] = settings.script.random_states
+        is_on_one_card = machine.each_gpu is None and uses_one_card(settings)
+        if is_on_one_card or machine.each_gpu:
+            variables[OWN_GPU] = ""  # a host with several cards fills in that of each node
 
         local_python_paths = map(
             os.path.abspath, filter(None, settings.variables.get("PYTHONPATH", "").split(os.pathsep))
@@ -123,7 +126,7 @@ class Shipment:
             paths=[f"{self._root}/{path}" for path in (*paths, PACKAGES, *package_paths)],
             credentials=key_files | accelerate_files,
             each_gpu=bool(machine.each_gpu),
-            uses_one_card=machine.each_gpu is None and uses_one_card(settings),
+            uses_one_card=is_on_one_card,
             needs_launcher=access.url is None,
             when_done=None if access.holds else machine.when_done,
         )

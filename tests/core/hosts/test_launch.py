@@ -225,6 +225,17 @@ def test_script_on_one_card_gets_each_card_of_a_host_although_it_chooses_the_fir
     assert all(json.loads(path.read_text())["samples"] for path in files)
 
 
+def test_script_that_chooses_its_second_card_gets_the_only_one_of_a_host(lab, user):
+    lab.add("gpu")
+    lab.add("slurm").configure(CUDA_VISIBLE_DEVICES="3")
+    user.write("parts/__init__.py", "import os\nos.environ['CUDA_VISIBLE_DEVICES'] = '1'")
+
+    user.run("--on", "gpu,slurm", *PYTHON, "--min-nodes=3", *TRAIN).finish()
+
+    files = [path for name in (None, "gpu", "slurm") for path in user.find_copy(name).glob("out/*")]
+    assert [path.stem for path in files] == ["result1", "result0", "result3"]
+
+
 def test_variable_that_stays_behind_is_noticed(lab, user):
     lab.add("without")
     lab.add("with").configure(SCALE="-1")

@@ -1,7 +1,8 @@
 """Guards the variables of a script whose machine differs from the user's computer.
 
 A script that reads a variable which only that computer has would train with a default value, and so differently from
-the other machines. One that chooses its card by number would take that of another node.
+the other machines. One that chooses its card by number would take that of another node, or train on the CPU of a
+host that has no such card.
 """
 
 from __future__ import annotations
@@ -43,12 +44,14 @@ def install(withheld: list[str]) -> None:
 def keep_card(card: str) -> None:
     """Patch ``os.environ`` so that any choice of GPUs means this node's ``card``. The script may still hide all."""
     original_class: Any = type(os.environ)
+    card = card or os.environ.get(VISIBLE, "0")
 
     def write(variables: Any, name: str, value: str) -> None:
         original_class.__setitem__(variables, name, card if name == VISIBLE and value not in ("", "-1") else value)
 
     os.environ.__class__ = type(original_class.__name__, (original_class,), {"__setitem__": write})
-    os.environ[VISIBLE] = os.environ.get(VISIBLE, card)  # a shell script may have chosen
+    if VISIBLE in os.environ:
+        os.environ[VISIBLE] = os.environ[VISIBLE]  # a shell script may have chosen
 
 
 def _is_called_from(project: str) -> bool:
