@@ -73,11 +73,12 @@ def answer_as_hub(path):
 class Hub(http.server.ThreadingHTTPServer):
     """Has any repository. Its ``config.json`` and ``train.csv`` contain their commit, and ``main`` is NEW."""
 
-    def __init__(self, *, is_gated=False):
+    def __init__(self, *, is_gated=False, is_busy=False):
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_HEAD(self):
                 commit, body = answer_as_hub(self.path.partition("?")[0])
                 status, error = (401, "GatedRepo") if is_gated else (200, "") if body else (404, "EntryNotFound")
+                status, error = (429, "") if is_busy else (status, error)
                 self.body = body if status == 200 else b""
                 self.send_response(status)
                 self.send_header("X-Error-Code", error)

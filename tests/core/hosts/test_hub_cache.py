@@ -284,7 +284,41 @@ def test_failed_download_is_named_before_the_cache_stands_in(no_local):
     broken = "import huggingface_hub.file_download as f; f.http_get = lambda *_, **__: {}['https://x/y?key=1 broke']; "
     with Hub() as hub:
         assert no_local.run_on_host(broken + READ, HF_ENDPOINT=hub.url) == OLD
-    assert no_local.said[0] == "its own download of lab/model has failed: KeyError: 'https://x/y broke'"
+    assert no_local.said[0].endswith("lab/model, because its own download has failed: KeyError: 'https://x/y broke'")
+
+
+def test_refusal_of_the_hub_is_named_before_the_cache_stands_in(no_local):
+    put_repository(no_local.home, "lab/model", {"config.json": OLD.encode()})
+    with Hub(is_busy=True) as hub:
+        assert no_local.run_on_host(READ, HF_ENDPOINT=hub.url) == OLD
+    assert "429 Too Many Requests" in no_local.said[0]
+
+
+@pytest.mark.long
+def test_failed_load_of_a_dataset_is_named_before_the_cache_stands_in(no_local):
+    put_dataset(no_local.home, "lab/data", "default", ["one"])
+    code = "import datasets; datasets.load.dataset_module_factory = lambda *_, **__: 1 / 0; "
+    code += "print(datasets.load_dataset('lab/data')['train'][0]['text'])"
+    with Hub() as hub:
+        assert no_local.run_on_host(code, HF_ENDPOINT=hub.url) == "one"
+    assert any("ZeroDivisionError" in line for line in no_local.said)
+
+
+def test_host_that_first_asks_for_an_absent_file_still_downloads_by_itself(local):
+    local.note(folder=str(local.home / "hub" / MODEL), opens=-1, commits={"main": OLD})  # it has no file yet
+    local.has_ended = True
+    code = "import huggingface_hub; assert not huggingface_hub.file_exists('lab/model', 'adapter_config.json'); "
+    with Hub() as hub:
+        assert local.run_on_host(code + READ, HF_ENDPOINT=hub.url) == OLD
+    assert not local.said
+
+
+@pytest.mark.parametrize("kind", ["Audio", "Mesh", "BioSequence", "BioStructure"])
+def test_each_kind_of_column_with_paths_brings_its_files(folder, kind):
+    repository = put_repository(folder, "lab/data", {"one": b"1"}, kind="datasets")
+    snapshot = repository / "snapshots" / OLD
+    prepared = put_dataset(folder, "lab/data", "default", [{"bytes": None, "path": f"{snapshot}/one"}], kind=kind)
+    assert cache.list_media_folders(prepared, repository) == [snapshot]
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ from gradientmail_core.launcher.startup.gradientmail_hub.calls import COMMIT
 
 _BLOB: Final = re.compile(r"[0-9a-f]{40,64}")
 _INFO: Final = "dataset_info.json"
-_MEDIA: Final = re.compile(rb'"_type": *"(Image|Audio|Video|Pdf|Nifti)"')
+_MEDIA: Final = re.compile(rb'"_type": *"(Image|Audio|Video|Pdf|Nifti|Mesh|BioSequence|BioStructure)"')
 
 
 class CachedFile(NamedTuple):

@@ -305,9 +305,12 @@ class HubSupply:
         return {}
 
     def _tell_failed(self, question: Question) -> Reply:
-        """Tell the user why a host that reaches the hub takes the slower way through this computer."""
-        error = re.sub(r"\?\S+", "", str(question.fields.get("error")).partition("\n")[0])  # a URL's query is a key
-        question.host.say_once(f"its own download of {question.title} has failed: {error:.200}")
+        """Tell the user why a host takes the slower way through this computer."""
+        error = " ".join(str(question.fields.get("error")).split())  # some of the hub's begin with empty lines
+        error = re.sub(r"\?\S+", "", error)  # a URL's query is a key
+        question.host.say_once(
+            f"asks this computer for {question.title}, because its own download has failed: {error:.200}"
+        )
         return {}
 
     def _tell_missing(self, question: Question) -> Reply:

@@ -7,6 +7,7 @@ import importlib
 import os
 import threading
 import time
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
@@ -124,26 +125,49 @@ def has_size(path: str, size: int) -> bool:
     return os.path.isfile(path) and os.path.getsize(path) == size
 
 
-def probe_hub(call: Call, name: str, revision: str) -> str | None:
-    """Return the commit from which this host can download a file of the call's repository; None if it can't."""
+def can_download(call: Call, name: str, commit: str) -> bool:
+    """Return whether this host can download a file of the call's repository. If not, the user's terminal says why."""
     if is_offline():
-        return None
-    hub = importlib.import_module("huggingface_hub")
-    commits = []
+        return False
+    try:
+        return _ask_hub(call, name, commit) is not None
+    except Exception as error:  # each release and each way to fail has its own class
+        tell_failed(call, error)
+        return False
 
-    def probe() -> None:
-        client = call.arguments.get("self")
-        endpoint = call.arguments.get("endpoint") or getattr(client, "endpoint", None)
-        token = call.arguments.get("token", getattr(client, "token", None))
-        with suppress(Exception):  # each release and each way to fail has its own class
-            url = hub.hf_hub_url(call.repo_id, name, repo_type=call.repo_type, revision=revision, endpoint=endpoint)
-            commits.append(hub.get_hf_file_metadata(url, token=token, timeout=PROBE_SECONDS).commit_hash)
+
+def is_outdated(call: Call, name: str, commit: str) -> bool:
+    """Return whether the hub says that the call's revision means another commit by now."""
+    with suppress(Exception):
+        return _ask_hub(call, name, call.revision) not in (None, commit)
+    return False
+
+
+def tell_failed(call: Call, error: Exception) -> None:
+    """Let the user's terminal show the error for which this host turns from the hub to the user's computer."""
+    lender.ask("tell_failed", call, error=f"{type(error).__name__}: {error}"[:1000])
+
+
+def _ask_hub(call: Call, name: str, revision: str) -> str | None:
+    """Return the commit with which the hub answers a request for a file. Raises the errors of the hub's client."""
+    hub = importlib.import_module("huggingface_hub")
+    client = call.arguments.get("self")
+    endpoint = call.arguments.get("endpoint") or getattr(client, "endpoint", None)
+    token = call.arguments.get("token", getattr(client, "token", None))
+    url = hub.hf_hub_url(call.repo_id, name, repo_type=call.repo_type, revision=revision, endpoint=endpoint)
+    commit: Future[str | None] = Future()
+
+    def ask() -> None:
+        try:
+            commit.set_result(hub.get_hf_file_metadata(url, token=token, timeout=PROBE_SECONDS).commit_hash)
+        except hub.utils.EntryNotFoundError as error:  # libraries ask for optional files, too
+            commit.set_result(error.response.headers.get("X-Repo-Commit"))
+        except Exception as error:
+            commit.set_exception(error)
 
     # The client's timeout covers neither the lookup of the name, nor its further addresses.
-    thread = threading.Thread(target=probe, name="gradientmail-probe", daemon=True)
-    thread.start()
-    thread.join(PROBE_SECONDS)
-    return commits[0] if commits else None
+    threading.Thread(target=ask, name="gradientmail-probe", daemon=True).start()
+    return commit.result(PROBE_SECONDS)
 
 
 lender = Lender()

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from .calls import COMMIT, DOWNLOADS, LOAD_DATASET, Call
-from .lender import has_size, lender, note_lent, probe_hub
+from .lender import can_download, has_size, is_outdated, lender, note_lent, tell_failed
 from .prepared_datasets import downloaded_datasets, load_builder
 
 _commits: dict[tuple[str, str], str] = {}
@@ -46,7 +46,7 @@ def handle(call: Call) -> object:
             if is_absent or call.function not in DOWNLOADS or not Snapshot(call, commit).list_files():
                 raise
             _can_download[call.repository, commit] = False
-            lender.ask("tell_failed", call, error=f"{type(error).__name__}: {error}"[:1000])
+            tell_failed(call, error)
     return _STAND_INS[call.function](Snapshot(call, commit))
 
 
@@ -62,8 +62,8 @@ def _find_commit(call: Call) -> str | None:
         _commits[key] = commit
         _commits[call.repository, commit] = commit
         if reply["may_be_old"] and not COMMIT.fullmatch(call.revision) and _probe(call, commit):
-            newest = probe_hub(call, lender.ask("largest", call, revision=commit).get("name", ""), call.revision)
-            if newest not in (None, commit):
+            name = lender.ask("largest", call, revision=commit).get("name", "")
+            if is_outdated(call, name, commit):
                 lender.ask("tell_old", call)
     return commit
 
@@ -73,7 +73,7 @@ def _probe(call: Call, commit: str) -> bool:
     key = (call.repository, commit)
     if key not in _can_download:
         name = lender.ask("largest", call, revision=commit).get("name")  # anybody may read a gated model's README
-        _can_download[key] = probe_hub(call, name or call.file or "config.json", commit) is not None
+        _can_download[key] = can_download(call, name or call.file or "config.json", commit)
     return _can_download[key]
 
 

@@ -9,11 +9,10 @@ from __future__ import annotations
 import importlib
 import os
 import shutil
-from contextlib import suppress
 from typing import Any
 
 from .calls import COMMIT, Call, name_prepared_folder
-from .lender import has_size, lender, note_lent, probe_hub
+from .lender import can_download, has_size, is_outdated, lender, note_lent, tell_failed
 from .media_files import fetch_media, move_paths
 
 _NOT_OF_CONFIG = ("path", "name", "features", "revision")
@@ -31,13 +30,15 @@ def load_builder(call: Call) -> object:
     downloaded_datasets.add(call.repository)
     if place is not None:
         commit = place.rpartition("/")[2]
-        if COMMIT.fullmatch(commit) and probe_hub(call, _IN_EVERY_REPOSITORY, commit):
-            if reply["may_be_old"] and probe_hub(call, _IN_EVERY_REPOSITORY, call.revision) not in (None, commit):
+        if COMMIT.fullmatch(commit) and can_download(call, _IN_EVERY_REPOSITORY, commit):
+            if reply["may_be_old"] and is_outdated(call, _IN_EVERY_REPOSITORY, commit):
                 lender.ask("tell_old", call, **question)
-            with suppress(Exception):  # a gated dataset shows some files to anybody
+            try:
                 builder = call.run(revision=commit)
                 if builder.hash == commit:  # else it has fallen back on another version in the host's cache
                     return builder
+            except Exception as error:  # a gated dataset shows some files to anybody
+                tell_failed(call, error)
         offer = lender.ask("prepared_files", call, **question)
         if offer.get("files"):
             downloaded_datasets.discard(call.repository)
