@@ -81,3 +81,12 @@ def test_script_that_stops_after_a_finished_job_has_not_failed(tmp_path):
     text = describe_end(NodeState(code=1, has_joined=True, has_finished_job=True, steps=15), tmp_path / "log")
     assert text.startswith("has trained 15 steps, and the job is finished.") and "NOTE" in text
     assert "failed" not in text and "start again" not in text
+
+
+def test_lightning_that_asks_for_a_missing_card_gets_a_remedy(tmp_path, monkeypatch):
+    parser = pytest.importorskip("lightning.fabric.utilities.device_parser")
+    monkeypatch.setattr(parser, "_get_all_available_gpus", lambda **_: [0])
+    with pytest.raises(Exception, match="gpu") as error:
+        parser._parse_gpu_ids([1], include_cuda=True)
+    (tmp_path / "log").write_text(str(error.value))
+    assert 'devices="auto"' in describe_end(NodeState(code=1), tmp_path / "log")

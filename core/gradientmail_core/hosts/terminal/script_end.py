@@ -21,6 +21,7 @@ _REMEDIES: Final = {
     "activate: No such|open .*activate|conda: (command )?not found": "Remove the line that activates an environment, "
     "and activate that before `gradientmail run`.",
     "support .?nn.DataParallel": "Add --each-gpu, so that each of its cards trains by itself.",
+    "You requested gpu": 'It has fewer cards. Use devices="auto", and choose your own with CUDA_VISIBLE_DEVICES.',
     "(?i)address already in use": "If the script starts a process for each card itself, add --no-each-gpu.",
     r"Failed to find C compiler|Python\.h: No such": "Install gcc and Python's headers there.",
     "No module named": "If the module is yours, add --include PATH for its folder. With --python, install it there.",
