@@ -67,8 +67,11 @@ class JobRules:
 
     With up to 100 steps each, four of seven such jobs ended worse, with up to 39 % more loss. With 300, it was 2 %.
     """
-    whole_steps: int = 600
-    """The same for a whole model. With 75 to 250 steps each, five of 13 such jobs ended worse on four nodes."""
+    whole_steps: int = 1000
+    """The same for a whole model. With about 600 steps each, three such jobs ended worse on four to six nodes.
+
+    Adam needs this many steps to learn the size of rare gradients, such as a rare token's, and each node learns alone.
+    """
     first_steps: int = 160
     """Only two nodes train this many steps at the start of a whole model, while its weights change fastest.
 
