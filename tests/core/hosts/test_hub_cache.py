@@ -313,6 +313,18 @@ def test_host_that_first_asks_for_an_absent_file_still_downloads_by_itself(local
     assert not local.said
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("has_hub", [True, False])
+def test_search_for_chat_templates_brings_no_weights_over_the_link(no_local, has_hub):
+    files = {"config.json": b"{}", "model.bin": WEIGHTS, "additional_chat_templates/tools.jinja": b"x"}
+    put_repository(no_local.home, "lab/model", files)
+    code = "from transformers.utils import hub; print(hub.list_repo_templates('lab/model', local_files_only={}))"
+    with Hub() as hub:  # like most real repositories, its own has no such folder
+        variables = {"HF_ENDPOINT": hub.url} if has_hub else {}
+        assert no_local.run_on_host(code.format(not has_hub), **variables) == "['tools']"
+    assert sum(no_local.sent) == 1
+
+
 @pytest.mark.parametrize("kind", ["Audio", "Mesh", "BioSequence", "BioStructure"])
 def test_each_kind_of_column_with_paths_brings_its_files(folder, kind):
     repository = put_repository(folder, "lab/data", {"one": b"1"}, kind="datasets")

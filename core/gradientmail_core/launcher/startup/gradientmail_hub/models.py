@@ -13,6 +13,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
 
 from .calls import COMMIT, DOWNLOADS, LOAD_DATASET, Call
@@ -23,6 +24,8 @@ _commits: dict[tuple[str, str], str] = {}
 """The commit for each repository and revision that was downloaded. It also holds while the user's computer is away."""
 _can_download: dict[tuple[str, str], bool] = {}
 """For each repository and commit."""
+_needed_files: ContextVar[str] = ContextVar("needed_files", default="")
+"""A pattern for the files that the running call needs, if it asks for a whole snapshot only to look at some."""
 
 
 def handle(call: Call) -> object:
@@ -37,6 +40,8 @@ def handle(call: Call) -> object:
         return _run_alone(call)
     if call.function == "resolve_revision":
         return _resolve(call, commit)
+    if call.function == "list_repo_templates":
+        return _list_templates(call, commit)
     if not call.arguments.get("local_files_only") and _probe(call, commit):
         try:
             return call.run(revision=commit)
@@ -98,6 +103,18 @@ def _resolve(call: Call, commit: str) -> object:
         return call.run(cache_dir=cache, local_files_only=True)
 
 
+def _list_templates(call: Call, commit: str) -> object:
+    """Let transformers list a model's further chat templates, without fetching the model from the user's computer.
+
+    If the hub has none, as for most models, transformers asks for the whole cached snapshot to look there.
+    """
+    before = _needed_files.set("*.jinja")
+    try:
+        return call.run(revision=commit)
+    finally:
+        _needed_files.reset(before)
+
+
 class Snapshot:
     """The files of one commit in the cache of the user's computer, which answer a call in the place of the hub."""
 
@@ -121,8 +138,10 @@ class Snapshot:
     def download_all(self) -> object:
         """Stand in for ``snapshot_download``."""
         files = self.list_files()
-        patterns = {name: self._call.arguments.get(name) for name in ("allow_patterns", "ignore_patterns")}
-        names = importlib.import_module("huggingface_hub.utils").filter_repo_objects(list(files), **patterns)
+        allowed = _needed_files.get() or self._call.arguments.get("allow_patterns")
+        ignored = self._call.arguments.get("ignore_patterns")
+        utils = importlib.import_module("huggingface_hub.utils")
+        names = utils.filter_repo_objects(list(files), allow_patterns=allowed, ignore_patterns=ignored)
         return self._fetch({name: files[name] for name in names})
 
     def find_cached(self) -> object:
@@ -154,10 +173,6 @@ class Snapshot:
                     entry_class = api.RepoFile if path == name else api.RepoFolder
                     entries[path] = entry_class(path=path, size=size, oid=blob or version)
         return iter(entries.values())
-
-    def list_templates(self) -> object:
-        """Stand in for transformers' ``list_repo_templates``, whose offline branch asks for all files."""
-        return self._call.run(revision=self._commit, local_files_only=False)
 
     def _fetch(self, files: dict[str, list[Any]]) -> str:
         """Fetch files into the host's cache, and copy them to the call's ``local_dir``. Return their folder."""
@@ -205,5 +220,4 @@ _STAND_INS: dict[str, Callable[[Snapshot], object]] = {
     "has_file": Snapshot.has_file,
     "model_info": Snapshot.describe,
     "list_repo_tree": Snapshot.list_tree,
-    "list_repo_templates": Snapshot.list_templates,
 }
