@@ -101,9 +101,9 @@ def test_switching_a_rule_off_changes_the_model(rule):
     job = {
         "independent_sum": {"rate": HIGH_RATE},
         "overshoot": {"rate": HIGH_RATE},
-        "merge_limit": {"steps": 1800, "latency": 3.0},
+        "merge_limit": {"steps": 3000, "latency": 6.0},
         "pullback": {"latency": 0.5},
-        "first_steps": {"steps": 1800},
+        "first_steps": {"steps": 3000},
         "games": {"is_game": True},
         "few_merges": {"nodes": 2, "parameters": 60e6},
     }.get(rule, {})

@@ -19,7 +19,7 @@ def view_of_last(steps, measures=FAST, since=None, **options):
 
 @pytest.mark.parametrize(
     ("steps", "is_adapter", "places"),
-    [(40, True, 2), (899, True, 2), (900, True, 3), (1200, True, 4), (1799, False, 2), (2400, False, 4)],
+    [(40, True, 2), (899, True, 2), (900, True, 3), (1200, True, 4), (2999, False, 2), (4000, False, 4)],
 )
 def test_each_of_more_than_two_nodes_needs_its_share_of_steps(steps, is_adapter, places):
     view = view_of_last(steps, has_frozen_base=is_adapter)
@@ -42,9 +42,9 @@ def test_more_than_two_nodes_need_many_merges(options, places):
 
 
 def test_training_node_bears_merges_that_are_a_little_too_slow_but_no_job_that_is_too_short():
-    slow = JobMeasures(8.0, 8.0)
-    assert [view_of_last(2400, slow, since).has_place for since in (None, 1)] == [False, True]
-    assert not view_of_last(2399, since=1).has_place
+    slow = JobMeasures(13.0, 13.0)
+    assert [view_of_last(4000, slow, since).has_place for since in (None, 1)] == [False, True]
+    assert not view_of_last(3999, since=1).has_place
 
 
 def test_trials_of_a_short_job_are_far_apart():

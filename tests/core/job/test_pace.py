@@ -128,7 +128,7 @@ async def test_length_and_kind_of_a_job_decide_how_many_train_and_each_node_says
 
 
 async def test_two_nodes_train_the_first_steps_of_a_whole_model(loop):
-    cluster = Cluster(loop, 1800)
+    cluster = Cluster(loop, 3000)
     nodes = start(cluster, [1.0] * 3, latency=0.03)
     await wait_until_done(nodes.values())
 

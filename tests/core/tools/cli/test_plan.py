@@ -140,7 +140,7 @@ def test_plan_says_when_two_machines_are_slower_than_one(capsys: pytest.CaptureF
     [
         ("--lora --steps 300", "2 of your 4", r"(1\.9|2\.0)"),
         ("--lora --steps 1200", "all 4", r"(3\.9|4\.0)"),
-        ("--steps 1800", "3 of your 4", r"2\.[89]"),
+        ("--steps 3000", "3 of your 4", r"2\.[89]"),
     ],
 )
 def test_plan_says_for_how_many_machines_a_job_is_long_enough(options, text, worth, capsys) -> None:
