@@ -146,7 +146,7 @@ ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
     _make_cell("whole-regression", 2, 1, 600): ("whitened_length", "lasting_sum"),
     _make_cell("whole-causal", 2, 0.1): ("token_rows",),
     _make_cell("whole-constant", 2): ("cooldown", "overshoot"),
-    _make_cell("scratch-cnn", 4, 0.3, 4000): ("warm_up", "first_steps", "independent_sum"),
+    _make_cell("scratch-cnn", 4, 0.3, 4000): ("warm_up", "first_steps", "independent_sum", "overshoot"),
     _make_cell("scratch-gan", 2, 0.3, 1200): ("games",),
     _make_cell("whole-lora", 8): ("length_limit",),
     _make_cell("whole-lora", 8, 3, 2700): ("merge_limit",),

@@ -736,16 +736,16 @@ class TooManyNodes:
         if not self.spare:
             return keep
         paying = self.nodes - len(self.spare)
+        merges = f", and a merge takes as long as {self.delay:.0f} of them" if self.delay >= 2 else ""
         text = (f"{keep}. Now " if keep else "") + (
-            f"this job is long enough for {paying} of your {self.nodes} machines: it has "
-            f"{self.steps:,} steps, and each machine makes about {max(self.delay, 1):.0f} during a merge. "
+            f"this job is long enough for {paying} of your {self.nodes} machines: it has {self.steps:,} steps{merges}. "
         )
         if self.is_game and paying > 1:
             text = f"a GAN, or another job of several losses, is safe on only {paying} of your {self.nodes} machines. "
         if self.prefers_speed:
             return text + "Your settings let all of them train, so the model may be worse than on one machine"
         return text + (
-            f"The others mostly rest, because they could make the model worse. You can give back "
+            f"The others mostly rest, because they could make the model worse. You can stop "
             f"{join_names(self.spare, shown=16)}. To train on all at the cost of quality, set GRADIENTMAIL_PREFER=speed"
         )
 

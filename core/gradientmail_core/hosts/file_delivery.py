@@ -1,7 +1,6 @@
 """Sends a host the files that it lacks, and tells the user about them."""
 
 import os
-import re
 from pathlib import Path
 from typing import Any, Final
 
@@ -9,6 +8,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import count_of, join_names
 from gradientmail_core.hosts.files.file_sizes import advise_excluding
 from gradientmail_core.hosts.files.leftovers import Leftovers
+from gradientmail_core.hosts.files.outputs import is_log
 from gradientmail_core.hosts.files.project import FILES
 from gradientmail_core.hosts.files.transfer import Transfer
 from gradientmail_core.hosts.installing.local_packages import LocalPackage
@@ -21,8 +21,6 @@ from gradientmail_core.utils.number_formatting import format_bytes
 
 GIT_COMMIT: Final = "the git commit"
 """The name under which the record of the project's commit travels with the packages. It is too small to mention."""
-_LOG: Final = re.compile(r"\.(log|out)$|/lightning_logs/|\.tfevents\.")
-"""Matches the paths of files that a trainer writes all the time."""
 LEAST_ANNOUNCED_BYTES: Final = 20 * 10**6
 """Less is over in seconds. If it isn't, the progress is shown anyway."""
 
@@ -63,7 +61,7 @@ class FileDelivery:
             self._announce(transfer, local_packages)
             self._note_progress(0, transfer.size)
             transfer.send(self._host.address, self._root, has_rsync=self._greeting["has_rsync"])
-        changed = [os.path.relpath(path) for path in transfer.find_changed() if not _LOG.search(path)]
+        changed = [os.path.relpath(path) for path in transfer.find_changed() if not is_log(path)]
         if changed:
             self._lines.say(f"warning: it got newer files than the training began with: {join_names(changed)}.")
 

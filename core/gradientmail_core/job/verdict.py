@@ -19,7 +19,7 @@ from typing import Final
 
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.errors import MailboxError
-from gradientmail_core.events import count_of
+from gradientmail_core.events import count_of, format_duration
 from gradientmail_core.mailbox.base import Mailbox, list_all
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
@@ -81,14 +81,17 @@ class Verdict:
     def __str__(self) -> str:
         return self.describe()
 
-    def describe(self, following: float = 0.0, starting: float | None = None) -> str:
+    def describe(self, following: float = 0.0, starting: float | None = None, seconds: float = 0.0) -> str:
         """Return the verdict as text for the user, with advice if the machines have saved little time.
 
         Args:
             following: The fraction of this node's time that went into hooks for the steps of other nodes.
             starting: The fraction of the command's time that went into its start; None if the speed-up leaves that out.
+            seconds: With ``starting``, the time of the whole command.
         """
         text = self.headline
+        if starting is not None and self.is_worth_it:
+            return f"{text}, and ended about {format_duration(seconds * (self.speed_up - 1))} sooner"
         if starting is not None:
             text += ", counting the start"
         if self.is_worth_it or 2 * self.untimed_steps > self.steps:  # the end of a job says little about all of it

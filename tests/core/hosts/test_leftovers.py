@@ -107,6 +107,13 @@ def test_small_files_are_fetched_and_large_ones_named(slot, capsys):
     assert not list((slot.root / "set-aside").rglob("log.txt"))
 
 
+def test_logs_alone_are_fetched_without_a_word(slot, capsys):
+    slot.start()
+    slot.write("lightning_logs/version_1/hparams.yaml", "runs/events.out.tfevents.1.gpu")
+    slot.end()
+    assert read_fetched("hparams.yaml") == [b"theirs"] and "hparams" not in capsys.readouterr().err
+
+
 def test_files_of_a_killed_run_are_set_aside_and_fetched_later(slot, capsys):
     write("log.txt", "gone")
     slot.start()

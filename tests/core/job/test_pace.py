@@ -38,7 +38,7 @@ async def test_nodes_that_the_job_cannot_carry_rest_and_are_named_early(loop):
     for node in nodes.values():
         at, verdict = find_verdict(node)
         assert verdict.spare == resting and at - node.started_at < 45
-        assert f"give back {' and '.join(resting)}" in str(verdict)
+        assert f"can stop {' and '.join(resting)}" in str(verdict)
     assert max(step.scaling.nodes for _, step in cluster.trained) == pytest.approx(2)
     assert {step.position for step in dict(cluster.trained).values()} == {200}
 
@@ -207,7 +207,7 @@ async def test_second_node_rests_and_says_so_if_the_job_has_few_merges(loop, lim
     assert {step.scaling.choose_rate_factor() for _, step in cluster.trained} == {1}
     for node in nodes:
         text = str(find_verdict(node)[1])
-        assert "long enough for 1 of your 2 machines" in text and f"give back {resting}" in text
+        assert "long enough for 1 of your 2 machines" in text and f"can stop {resting}" in text
 
 
 @pytest.mark.parametrize(("steps", "prefer"), [(400, "quality"), (120, "speed")])

@@ -1,6 +1,7 @@
 """The speed-up of the closing line is at most what a stopwatch around the command shows."""
 
 import asyncio
+import re
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
@@ -52,7 +53,7 @@ async def test_start_and_end_count(judge, loop, monkeypatch, variable, script_se
     """Alone, 20 s of loading and 200 s of steps. Shared, 20 s for the launcher, 21.5 + 2 + 100 s, and the end."""
     monkeypatch.setenv(variable, "somewhere")
     monkeypatch.setenv(LAUNCHER_SECONDS, "20")
-    assert (await judge(script_seconds)).endswith("about 1.5 times as fast as the fastest one, counting the start")
+    assert re.search(r"about 1\.5 times as fast .* about 7\d s sooner$", await judge(script_seconds))
     assert (await judge(1000)).endswith("about 1.9 times as fast as the fastest one"), "a later job of the script"
 
 

@@ -22,7 +22,15 @@ from gradientmail_core.errors import GradientMailError
 from gradientmail_core.hosts.agent.files.mirror import FILES, SET_ASIDE
 from gradientmail_core.hosts.files.file_sizes import name_briefly
 from gradientmail_core.hosts.files.model_copies import SavedHere
-from gradientmail_core.hosts.files.outputs import CALL_BYTES, Cancelled, Output, Outputs, await_reply, make_dated_folder
+from gradientmail_core.hosts.files.outputs import (
+    CALL_BYTES,
+    Cancelled,
+    Output,
+    Outputs,
+    await_reply,
+    is_log,
+    make_dated_folder,
+)
 from gradientmail_core.hosts.files.transfer import PIECE_BYTES
 from gradientmail_core.hosts.options.settings import MachineSettings, make_own_folder
 from gradientmail_core.hosts.terminal.lines import Lines
@@ -82,7 +90,8 @@ class Leftovers:
             small = choose_small([output for output in found if output not in copies])
             beside = [output for output in small if os.path.dirname(output.name) in folders]
             twins = find_twins(outputs, beside, self._project)
-            fetched = self.fetch(outputs, [output for output in small if output not in twins], PIECE_BYTES)
+            wanted = [output for output in small if output not in twins]
+            fetched = self.fetch(outputs, wanted, PIECE_BYTES, is_quiet=all(is_log(output.name) for output in wanted))
             twins |= find_twins(outputs, [output for output in found if output.size > SMALL_BYTES], self._project)
             given_up = fetched | copies | twins
             self.name_rest([output for output in found if output not in given_up])
@@ -99,8 +108,13 @@ class Leftovers:
         self._lines.say(f"{size} stays there for the next start. To remove what no other project uses: {command}")
         return True
 
-    def fetch(self, outputs: Outputs, chosen: Sequence[Output], call_bytes: int = CALL_BYTES) -> set[Output]:
-        """Download files to a new folder below ``.gradientmail/hosts``, say so, and return those that have arrived."""
+    def fetch(
+        self, outputs: Outputs, chosen: Sequence[Output], call_bytes: int = CALL_BYTES, *, is_quiet: bool = False
+    ) -> set[Output]:
+        """Download files to a new folder below ``.gradientmail/hosts``, and return those that have arrived.
+
+        The terminal names them, unless ``is_quiet``.
+        """
 
         def show(done: int, size: int) -> None:
             if done < size:
@@ -118,7 +132,7 @@ class Leftovers:
             self._lines.say(f"its files can't be stored here: {error.strerror}.")
         except GradientMailError:  # the caller names what hasn't arrived
             pass
-        if fetched:
+        if fetched and not is_quiet:
             self._lines.say(f"fetched {self._name_files(list(fetched))} to {os.path.relpath(folder)}")
         return fetched
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -186,3 +187,8 @@ def _divide(outputs: Iterable[Output], call_bytes: int) -> Iterator[Sequence[tup
             size += count
     if pieces:
         yield pieces
+
+
+def is_log(path: str) -> bool:
+    """Return whether a file is one of the logs that a trainer writes all the time."""
+    return re.search(r"\.(log|out)$|/lightning_logs/|\.tfevents\.", path) is not None

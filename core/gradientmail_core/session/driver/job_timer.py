@@ -300,9 +300,10 @@ class JobTimer:
         elif read_lead().is_own:
             await agree_on_verdict(host.mailbox, host.clock, proposal, steps)  # for `status`
         if verdict is not None:
-            starting = outside.seconds / (outside.seconds + elapsed)
+            seconds = outside.seconds + elapsed
             shows_start = self._counts_start and not (is_latecomer or verdict.untimed_steps != untimed_steps)
-            text = verdict.describe(self._followed_seconds / elapsed, starting if shows_start else None)
+            starting = outside.seconds / seconds if shows_start else None
+            text = verdict.describe(self._followed_seconds / elapsed, starting, seconds)
             self._final_summary = replace(summary, is_worth_it=verdict.is_worth_it, verdict=text)
 
     def _measure_outside(self) -> OutsideTraining:

@@ -466,7 +466,7 @@ def _explain_little_worth(forecast: Forecast, chosen: Rhythm, limit: BudgetLimit
         remedy = f"{remedy} So may a larger budget."
     elif limit is not None:
         return _describe_limit(forecast.request, limit, chosen)
-    return f"The machines would merge too rarely to learn much from each other. {remedy}"
+    return f"The machines would merge too rarely, or wait too long for the store. {remedy}"
 
 
 def format_time(seconds: float) -> str:
