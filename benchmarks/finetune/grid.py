@@ -142,7 +142,14 @@ def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = 
 
 
 ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
-    _make_cell("whole-sgd", 2, 1, 600): ("root_rate", "short_momentum", "pullback", "whitening", "continuation"),
+    _make_cell("whole-sgd", 2, 1, 600): (
+        "root_rate",
+        "short_momentum",
+        "pullback",
+        "whitening",
+        "continuation",
+        "overshoot",
+    ),
     _make_cell("whole-regression", 2, 1, 600): ("whitened_length", "lasting_sum"),
     _make_cell("whole-causal", 2, 0.1): ("token_rows",),
     _make_cell("whole-constant", 2): ("cooldown", "overshoot"),
@@ -151,7 +158,7 @@ ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
     _make_cell("whole-lora", 8): ("length_limit",),
     _make_cell("whole-lora", 8, 3, 2700): ("merge_limit",),
     _make_cell("short-lora-intents", 2, 1, 48): ("few_merges",),
-    replace(_make_cell("encoder", 4, 1), method="unequal"): ("trials",),
+    replace(_make_cell("encoder", 3, 1), method="unequal"): ("trials",),
 }
 """The rules to switch off in turn, by trial. Each is switched off in a job of the kind for which it exists."""
 
