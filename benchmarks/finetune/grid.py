@@ -150,6 +150,8 @@ ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
         "continuation",
         "overshoot",
     ),
+    replace(_make_cell("whole-sgd", 2, 1, 600), rate=0.15): ("overshoot",),
+    _make_cell("short-lora-intents", 2, steps=200): ("short_momentum",),
     _make_cell("whole-regression", 2, 1, 600): ("whitened_length", "lasting_sum"),
     _make_cell("whole-causal", 2, 0.1): ("token_rows",),
     _make_cell("whole-constant", 2): ("cooldown", "overshoot"),

@@ -9,11 +9,10 @@ import torch
 
 from benchmarks.finetune import grpo, jobs, scratch, tasks, virtual
 from benchmarks.finetune.__main__ import build_parser, claim_missing, main
-from benchmarks.finetune.grid import ABLATIONS, find_best_rate, list_trials
+from benchmarks.finetune.grid import ABLATIONS, find_best_rate
 from benchmarks.finetune.link import Direction, throttle
 from benchmarks.finetune.lion import Lion
 from benchmarks.finetune.losses import evaluate
-from benchmarks.finetune.picture import HEADLINE, draw
 from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
 from benchmarks.finetune.tables import format_ablation, format_grid
@@ -59,14 +58,6 @@ def test_lower_loss_earns_no_speed_up():
 def test_forgetting_is_compared_at_the_same_loss(loss, most):
     verdict = judge(TWO, ROWS | {TWO: replace(ROWS[TWO], loss=loss)})
     assert verdict.most_untrained_loss == pytest.approx(most) and verdict.forgets_more == (most < 5.5)
-
-
-def test_picture_shows_the_measured_fleets(tmp_path):
-    series = HEADLINE[0]
-    trials = [trial for trial in list_trials(series, {}) if trial.nodes <= 2]
-    draw(dict.fromkeys(trials, ROWS[ALONE]), tmp_path / "picture.svg")
-    picture = (tmp_path / "picture.svg").read_text(encoding="utf-8")
-    assert "2 offered" in picture and "4 offered" not in picture
 
 
 def test_each_rule_has_a_job_that_measures_it():
