@@ -142,20 +142,12 @@ def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = 
 
 
 ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
-    _make_cell("whole-sgd", 2, 1, 600): (
-        "root_rate",
-        "short_momentum",
-        "pullback",
-        "whitening",
-        "continuation",
-        "overshoot",
-    ),
-    replace(_make_cell("whole-sgd", 2, 1, 600), rate=0.15): ("overshoot",),
+    _make_cell("whole-sgd", 2, 1, 600): ("root_rate", "short_momentum", "pullback", "whitening", "continuation"),
     _make_cell("short-lora-intents", 2, steps=200): ("short_momentum",),
     _make_cell("whole-regression", 2, 1, 600): ("whitened_length", "lasting_sum"),
     _make_cell("whole-causal", 2, 0.1): ("token_rows",),
-    _make_cell("whole-constant", 2): ("cooldown", "overshoot"),
-    _make_cell("scratch-cnn", 4, 0.3, 4000): ("warm_up", "first_steps", "independent_sum", "overshoot"),
+    _make_cell("whole-constant", 2): ("cooldown",),
+    _make_cell("scratch-cnn", 4, 0.3, 4000): ("warm_up", "first_steps", "independent_sum"),
     _make_cell("scratch-gan", 2, 0.3, 1200): ("games",),
     _make_cell("whole-lora", 8): ("length_limit",),
     _make_cell("whole-lora", 8, 3, 2700): ("merge_limit",),

@@ -101,9 +101,7 @@ def name_link(trial: Trial) -> str:
 
 def _name_cell(trial: Trial) -> str:
     fleet = f"{trial.nodes}" + " unequal machines" * (trial.method == "unequal")
-    task = TASKS[trial.task]
-    rate = "" if trial.rate == task.rate else f", {trial.rate / task.rate:g} times the rate"
-    return f"{task.title}{rate}: {trial.steps:,} steps on {fleet}, {name_link(trial)}"
+    return f"{TASKS[trial.task].title}: {trial.steps:,} steps on {fleet}, {name_link(trial)}"
 
 
 def _format_limits(verdict: Verdict) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.algorithms.outer_optimizers import COOLDOWN_SHARE, MIN_KEPT_COSINE, OVERSHOOT_COSINE
+from gradientmail_core.algorithms.outer_optimizers import COOLDOWN_SHARE, MIN_KEPT_COSINE
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +56,8 @@ class JobRules:
     """Whether embeddings and the head are never continued. Nodes agree for long on the rows of unseen tokens."""
     knows_games: bool = True
     """Whether a game of several losses, such as a GAN, is only averaged. Longer outer steps make it circle."""
-    # These three are shared with Isotropic, and explained in algorithms/outer_optimizers.py.
+    # These two are shared with Isotropic, and explained in algorithms/outer_optimizers.py.
     min_kept_cosine: float = MIN_KEPT_COSINE
-    overshoot_cosine: float = OVERSHOOT_COSINE
     cooldown_share: float = COOLDOWN_SHARE
 
     # -- how many nodes train: job/capacity.py
@@ -115,7 +114,6 @@ WITHOUT: Final[Mapping[str, JobRules]] = {
     "lasting_sum": JobRules(adds_lasting=False),
     "continuation": JobRules(continued_gain=0.0),
     "token_rows": JobRules(exempts_token_rows=False),
-    "overshoot": JobRules(overshoot_cosine=math.inf),
     "cooldown": JobRules(cooldown_share=0.0),
     "games": JobRules(knows_games=False),
     "length_limit": JobRules(adapter_steps=1, whole_steps=1),

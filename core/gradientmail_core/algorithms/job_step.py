@@ -72,10 +72,8 @@ class JobStep:
         rules = self.rules
         gain = self.gains[band.piece]
         cosine = _find_cosine(sums)
+        boost = self.boost
         scale = self.outer.lr / DEFAULT_OUTER.lr
-
-        # If the delta undoes the earlier ones, the last step was too long. Without trust, the step only averages.
-        trust = self.boost * min(max(1.0 + cosine / rules.overshoot_cosine, 0.0), 1.0)
         average_length = max(gain / self.nodes, 1.0)  # a delta of few steps mustn't shorten one of many
 
         # A: add up what the nodes have learned independently (L), and a share (P) of all that they have learned.
@@ -84,7 +82,7 @@ class JobStep:
         lasting = self.warm_up * min(max(cosine / OVERSHOOT_COSINE, 0.0), 1.0) if rules.adds_lasting else 0.0
         # Whitening makes up for the others' steps, so it fades if one delta has nearly all of them.
         unwhitened = max(lasting / self.nodes, 2 - self.nodes)
-        plain = trust * scale * unwhitened * sum_length + (1 - trust) * average_length
+        plain = boost * scale * unwhitened * sum_length + (1 - boost) * average_length
         white = (1 - unwhitened) * length / max(sums.whitened_cosine, rules.min_kept_cosine)
 
         # C: add the nodes' common part where it continues the earlier merges.
@@ -94,9 +92,9 @@ class JobStep:
             continued = min(common, (sum_length - length) / cosine**2) * sums.earlier_product / sums.earlier_squares
 
         return Shares(
-            white=trust * scale * white,
+            white=boost * scale * white,
             delta=plain,
-            earlier=trust * continued,
+            earlier=boost * continued,
             momentum=self.outer.momentum,
             kept_size=math.inf,
         )
