@@ -109,14 +109,14 @@ def test_finished_rows_are_skipped(tmp_path, capsys):
 
 
 def test_processes_share_the_trials_and_take_over_abandoned_ones(tmp_path):
-    arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-constant", "--seed=0", "--nodes=2", "--ablate"]
+    arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-regression", "--seed=0", "--nodes=2", "--ablate"]
     options = build_parser().parse_args(arguments)
     first, second = claim_missing(options), claim_missing(options)
     done = next(first)
-    assert [done.without, next(second).without] == ["", "cooldown"]
+    assert [done.without, next(second).without] == ["", "whitened_length"]
     append_row(done, Result(1.0, 0.5), options.rows)
     second.close()
-    assert [trial.without for trial in first] == ["cooldown", "overshoot"]
+    assert [trial.without for trial in first] == ["whitened_length", "lasting_sum"]
 
 
 def test_effect_of_a_rule_counts_if_it_exceeds_the_seeds_in_one_direction(monkeypatch):

@@ -100,7 +100,6 @@ def test_nodes_settle_even_if_each_step_is_half_as_long_as_the_whole_way():
 def test_switching_a_rule_off_changes_the_model(rule):
     job = {
         "independent_sum": {"rate": HIGH_RATE},
-        "overshoot": {"rate": HIGH_RATE},
         "merge_limit": {"steps": 3000, "latency": 6.0},
         "pullback": {"latency": 0.5},
         "first_steps": {"steps": 3000},

@@ -28,8 +28,8 @@ def step(gain, earlier, delta=DELTA, role="matrix", boost=1.0, nodes=16):
         pytest.param(1, OTHER, {}, 1, id="a common correction is averaged"),
         pytest.param(1, 5 * DELTA, {}, 4, id="a common direction that continues is added"),
         pytest.param(1, 5 * DELTA, {"role": "head"}, 1 + 3 / 16, id="for rows of tokens, only the lasting share"),
-        pytest.param(16, -DELTA, {}, 1, id="a reversal is averaged"),
-        pytest.param(16, DELTA, {"boost": 0.0}, 1, id="and so is the end"),
+        pytest.param(1, -DELTA, {}, 1, id="a common direction that reverses is averaged"),
+        pytest.param(16, DELTA, {"boost": 0.0}, 1, id="so is all at the end"),
     ],
 )
 def test_length_along_the_mean(gain, earlier, options, length):
