@@ -77,6 +77,7 @@ nav:
   - Home: index.md
   - Get started:
       - get-started.md
+      - install.md
       - concepts.md
       - compare.md
       - results.md
