@@ -79,6 +79,7 @@ nav:
       - get-started.md
       - install.md
       - concepts.md
+      - differences.md
       - compare.md
       - results.md
       - Tutorials:
