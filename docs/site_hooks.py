@@ -153,6 +153,7 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
         if parts[0] != "..":
             return link[0]
         pages = {"README.md": "index.md", "examples": "tutorials/index.md"}
+        pages |= {f"examples/{name}.py": f"tutorials/{name}.md" for name in TUTORIALS}
         site_page = pages.get("/".join(parts[1:]))
         return f"[{link[1]}]({get_relative_url(site_page, page.file.src_uri)})" if site_page else link[1]
 
