@@ -13,7 +13,7 @@ from gradientmail_core.tensors.zstd_compression import compress
 from gradientmail_core.tools.sim.forecast import forecast_job
 from gradientmail_core.tools.sim.settings_search import INITIAL_BITS, PlanRequest
 
-ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
+ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000, is_lora=True)
 
 
 predict = cache(forecast_job)
