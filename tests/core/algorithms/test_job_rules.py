@@ -102,6 +102,7 @@ def test_switching_a_rule_off_changes_the_model(rule):
         "independent_sum": {"rate": HIGH_RATE},
         "merge_limit": {"steps": 3000, "latency": 6.0},
         "pullback": {"latency": 0.5},
+        "length_limit": {"steps": 600},
         "first_steps": {"steps": 3000},
         "games": {"is_game": True},
         "few_merges": {"nodes": 2, "parameters": 60e6},
