@@ -24,7 +24,7 @@ SHARED = "s3://my-bucket"
 STEPS = 150
 
 # Examples that need more than this computer, by a text in them.
-NOT_RUN = {"vault.read": "a store that hands out credentials"}
+NOT_RUN = {"vault.read": "a store that hands out credentials", "stanfordnlp/imdb": "a dataset from the hub"}
 
 
 class Model(LightningModule):
