@@ -205,7 +205,7 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as folder, run_server(folder) as server:
         command = [sys.executable, __file__, f"--merges={options.merges}", f"--layers={options.layers}"]
-        command += ["--train", server.url("big", "obstore")]
+        command += ["--train", server.url("big")]
         settings = {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join([str(ROOT / "core"), str(ROOT)])}
         logs = [Path(folder) / name for name in "ab"]
         nodes = []

@@ -120,7 +120,7 @@ def open_store(kind: str) -> Iterator[tuple[str, dict[str, str]]]:
         from tests.core.mailbox.servers import environment, seaweedfs
 
         with seaweedfs(tempfile.gettempdir()) as server:  # on a disk, because the nodes need the memory
-            yield server.url("memory", "obstore"), environment()
+            yield server.url("memory"), environment()
     else:
         with tempfile.TemporaryDirectory() as folder:
             yield folder, dict(os.environ)

@@ -1,4 +1,4 @@
-"""Measures uploads and downloads of large objects with obstore and s3fs, compared with boto3's transfer manager.
+"""Measures uploads and downloads of large objects with the S3 mailbox, compared with boto3's transfer manager.
 
     python benchmarks/object_stores.py [--rounds 5] [--mebibytes 64] [--bodies 4] [--json FILE]
 
@@ -25,7 +25,6 @@ import boto3
 from boto3.s3.transfer import TransferConfig
 
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox.servers import ACCESS_KEY, BUCKET, SECRET_KEY, S3Server, seaweedfs
 
 THREADS = 8  # of boto3's transfer manager
@@ -77,9 +76,9 @@ class Boto3:
 class MailboxClient:
     """This library's mailbox, used like the engine does."""
 
-    def __init__(self, server: S3Server, backend: Backend) -> None:
+    def __init__(self, server: S3Server) -> None:
         self._loop = asyncio.new_event_loop()
-        self._mailbox: Mailbox = server.mailbox("", backend)
+        self._mailbox: Mailbox = server.mailbox("")
 
     def upload(self, keys: list[str], bodies: list[bytes]) -> None:
         """Upload all objects."""
@@ -198,11 +197,7 @@ def main() -> None:
     options = parser.parse_args()
     bodies = [random.Random(n).randbytes(options.mebibytes << 20) for n in range(options.bodies)]
     with seaweedfs() as server:
-        clients: dict[str, Client] = {
-            "boto3": Boto3(server),
-            "obstore": MailboxClient(server, "obstore"),
-            "s3fs": MailboxClient(server, "s3fs"),
-        }
+        clients: dict[str, Client] = {"boto3": Boto3(server), "mailbox": MailboxClient(server)}
         rows = summarize(measure(clients, options.rounds, bodies))
         for client in clients.values():
             client.close()

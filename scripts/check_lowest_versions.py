@@ -22,7 +22,6 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from gradientmail_core.mailbox.urls import Backend
 from gradientmail_core.tools.sim.stored_run import read_commit_log
 from scripts.install_environment import torch_pin
 from scripts.pin_requirements import extra_requirements, marker_applies
@@ -30,7 +29,6 @@ from tests.core.mailbox import servers
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-BACKENDS: tuple[Backend, ...] = ("obstore", "s3fs")
 TIMEOUT_SECONDS = 900
 
 
@@ -45,10 +43,10 @@ class Environment:
 # There are two, because mlx-lm needs a newer transformers than the plugin for Hugging Face does.
 ENVIRONMENTS = {
     "torch": Environment(
-        ("torch", "lightning", "hf", "obstore", "s3", "gcs", "azure", "tensorboard", "otel", "plot"),
+        ("torch", "lightning", "hf", "s3", "gcs", "azure", "tensorboard", "otel", "plot"),
         ("examples/lightning_text.py", "tests/lowest/hf_node.py"),
     ),
-    "mlx": Environment(("mlx", "obstore", "s3"), ("examples/mlx_text.py",)),
+    "mlx": Environment(("mlx", "s3"), ("examples/mlx_text.py",)),
 }
 
 
@@ -95,7 +93,7 @@ def run(python: Path, arguments: Sequence[str], variables: Mapping[str, str], co
 
 async def have_merged(server: servers.S3Server, prefix: str) -> bool:
     """Return whether any round of the run stored under ``prefix`` has merged exactly two nodes."""
-    mailbox = server.mailbox(prefix, "obstore")
+    mailbox = server.mailbox(prefix)
     try:
         return any(len(record.participants) == 2 for record in await read_commit_log(mailbox))
     finally:
@@ -123,20 +121,19 @@ def check(python: Path, environment: Environment, s3: servers.S3Server, azure: s
         print(f"{'ok' if has_passed else 'FAILED':<7}{name}: {what}", flush=True)
         results.append(has_passed)
 
-    stores = {f"S3 with {backend}": s3.url(f"{name}-doctor", backend) for backend in BACKENDS}
+    stores = {"S3": s3.url(f"{name}-doctor")}
     if azure is not None and "azure" in environment.extras:
-        stores |= {f"Azure with {backend}": azure.url(f"{name}-doctor", backend) for backend in ("obstore", "fsspec")}
+        stores["Azure"] = azure.url(f"{name}-doctor")
     for store, url in stores.items():
         doctor = ["-m", "gradientmail_core.tools.cli.main", "doctor", url, "--races", "1"]
         report(f"doctor on {store}", run(python, doctor, variables))
     if "plot" in environment.extras:
-        report("sinks, pictures and gcsfs", run(python, [str(ROOT / "tests/lowest/other_extras.py")], variables))
+        report("sinks and pictures", run(python, [str(ROOT / "tests/lowest/other_extras.py")], variables))
     for training in environment.trainings:
-        for backend in BACKENDS:
-            prefix = f"{name}-{Path(training).stem}-{backend}"
-            shared = {"GRADIENTMAIL_MAILBOX": s3.url(prefix, backend), "GRADIENTMAIL_SPLIT_WORK": "1"}
-            has_ended = run(python, [str(ROOT / training)], variables | shared, count=2)
-            report(f"two nodes of {training} with {backend}", has_ended and asyncio.run(have_merged(s3, prefix)))
+        prefix = f"{name}-{Path(training).stem}"
+        shared = {"GRADIENTMAIL_MAILBOX": s3.url(prefix), "GRADIENTMAIL_SPLIT_WORK": "1"}
+        has_ended = run(python, [str(ROOT / training)], variables | shared, count=2)
+        report(f"two nodes of {training}", has_ended and asyncio.run(have_merged(s3, prefix)))
     return all(results)
 
 

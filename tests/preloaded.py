@@ -7,7 +7,7 @@ import inspect
 import sys
 
 MODULES = ["torch.distributed.run", "torch.distributed.fsdp", "gradientmail_lightning", "gradientmail_hf"]
-MODULES += ["adlfs", "s3fs"]  # a Lightning trainer imports them, which takes longer than its training
+MODULES += ["s3fs"]  # a Lightning trainer imports it, which takes longer than its training
 MODULES += [f"transformers.models.{name}.modeling_{name}" for name in ("gpt2", "llama")]
 MODULES += ["pytorch_lightning", "torch.profiler", "gradientmail_core.tools.sim.node", "pytest", "tests.forked_python"]
 

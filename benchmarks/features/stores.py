@@ -69,7 +69,7 @@ def _open_s3(folder: Path) -> Iterator[tuple[str, Transfer]]:
             client.put_object(Bucket=server.bucket, Key=name, Body=body)
             return bytes(client.get_object(Bucket=server.bucket, Key=name)["Body"].read())
 
-        yield server.url("run", "obstore"), transfer
+        yield server.url("run"), transfer
 
 
 STORES: Final[Mapping[str, tuple[str, Callable[[Path], contextlib.AbstractContextManager[tuple[str, Transfer]]]]]] = {

@@ -38,10 +38,8 @@ def read_objects(server: S3Server, prefix: str) -> list[str]:
     return [*keys, *bodies]
 
 
-@pytest.mark.parametrize("backend", ["obstore", "s3fs"])
 def test_credentials_are_not_written_or_logged(
     seaweedfs_server: S3Server,
-    backend: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -49,8 +47,8 @@ def test_credentials_are_not_written_or_logged(
 ) -> None:
     caplog.set_level(logging.INFO)
     caplog.set_level(logging.DEBUG, logger="gradientmail")
-    prefix, report, output = f"secret-{backend}", tmp_path / "doctor.json", list[str]()
-    url = f"s3://{seaweedfs_server.bucket}/{prefix}?endpoint_url={seaweedfs_server.endpoint_url}&backend={backend}"
+    prefix, report, output = "secret", tmp_path / "doctor.json", list[str]()
+    url = f"s3://{seaweedfs_server.bucket}/{prefix}?endpoint_url={seaweedfs_server.endpoint_url}"
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
     session, events = run_node(url)

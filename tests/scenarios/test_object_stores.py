@@ -127,11 +127,10 @@ def check_same_parameters(trained: list[TrainingResult], expected: list[Training
         assert np.array_equal(node.values, reference.values)
 
 
-@pytest.mark.parametrize("backend", ["obstore", "s3fs"])
 def test_object_store_gives_same_result_as_directory(
-    s3_server: S3Server, backend: str, directory_results: list[TrainingResult]
+    s3_server: S3Server, directory_results: list[TrainingResult]
 ) -> None:
-    url = s3_server.url(f"same-{backend}", "s3fs" if backend == "s3fs" else "obstore")
+    url = s3_server.url("same")
     trained = Fleet(url).results()
     check_nothing_was_lost(trained, url)
     check_same_parameters(trained, directory_results)
@@ -141,7 +140,7 @@ def test_object_store_gives_same_result_as_directory(
 @pytest.mark.soak
 def test_nothing_is_lost_when_server_restarts() -> None:
     with restartable_seaweedfs() as restartable:
-        url = restartable.server.url("restarted", "obstore")
+        url = restartable.server.url("restarted")
         fleet = Fleet(url)
         fleet.wait_for(STEPS // 3)
         restartable.kill()
@@ -155,7 +154,7 @@ def test_nothing_is_lost_when_server_restarts() -> None:
 def proxy_before(server: S3Server, prefix: str) -> Iterator[tuple[Proxy, str]]:
     """Start a proxy before ``server``; return it and the URL that uses it."""
     with proxied(server.endpoint_url) as proxy:
-        yield proxy, S3Server(proxy.url, server.bucket).url(prefix, "obstore")
+        yield proxy, S3Server(proxy.url, server.bucket).url(prefix)
 
 
 @pytest.mark.parametrize("seconds", [1.0, pytest.param(60.0, marks=pytest.mark.soak)])
@@ -194,7 +193,7 @@ def test_gateway_without_conditional_writes_is_detected(moto_server: S3Server) -
 
 
 def test_node_behind_such_gateway_is_refused(moto_server: S3Server) -> None:
-    direct = moto_server.url("joined", "obstore")
+    direct = moto_server.url("joined")
     with proxy_before(moto_server, "joined") as (proxy, url):
         proxy.weather = Weather(unconditional=True)
         fleet = Fleet(direct)

@@ -19,9 +19,6 @@ from tests.core.mailbox.objectstore.scripted import scripted
 from tests.core.mailbox.providers import BUCKET, PROFILES, Bucket, write_google_account
 from tests.scenarios.test_object_stores import SETTINGS, STEPS, TrainingResult, check_nothing_was_lost
 
-STORES = [
-    (name, backend) for name in PROFILES for backend in ("obstore", "s3fs") if (name, backend) != ("google", "s3fs")
-]
 QUICK = RetryPolicy(first_wait=0.005, max_wait=0.02, retries_per_second=10_000.0)
 QUICK_SCENARIOS = (contract.written_objects_can_be_read, contract.create_has_one_winner)
 NEED_CONDITIONS = (
@@ -40,25 +37,25 @@ def start(monkeypatch, tmp_path) -> Iterator:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
     with ExitStack() as stack:
 
-        def start(name, backend, speed=1.0):
+        def start(name, speed=1.0):
             profile = replace(PROFILES[name], key_seconds=PROFILES[name].key_seconds / speed)
             endpoint = stack.enter_context(scripted(Bucket(profile)))
             if name == "google":
                 monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT", str(write_google_account(tmp_path / "key", endpoint.url)))
                 return f"gs://{BUCKET}/run"
-            return f"s3://{BUCKET}/run?endpoint_url={endpoint.url}{profile.namespace}&backend={backend}"
+            return f"s3://{BUCKET}/run?endpoint_url={endpoint.url}{profile.namespace}"
 
         yield start
 
 
-@pytest.mark.parametrize(("name", "backend"), STORES)
+@pytest.mark.parametrize("name", PROFILES)
 @pytest.mark.parametrize(
     "scenario",
     [pytest.param(each, marks=[] if each in QUICK_SCENARIOS else [pytest.mark.soak]) for each in contract.SCENARIOS],
     ids=lambda scenario: scenario.__name__,
 )
-def test_contract(name, backend, scenario, start):
-    profile, url = PROFILES[name], start(name, backend, speed=50)
+def test_contract(name, scenario, start):
+    profile, url = PROFILES[name], start(name, speed=50)
     if not profile.has_conditions and scenario in NEED_CONDITIONS:
         pytest.skip("only one node creates objects on such a store")
 
@@ -72,16 +69,16 @@ def test_contract(name, backend, scenario, start):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("name", "backend"), [store for store in STORES if store[0] != "google"])
-def test_verdict_of_doctor(name, backend, start):
+@pytest.mark.parametrize("name", [name for name in PROFILES if name != "google"])
+def test_verdict_of_doctor(name, start):
     """Without Google, whose clock is read at its real address."""
-    assert check_store(start(name, backend), mebibytes=1) == (0 if PROFILES[name].has_conditions else 3)
+    assert check_store(start(name), mebibytes=1) == (0 if PROFILES[name].has_conditions else 3)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("name", "backend"), STORES)
-def test_two_nodes_lose_nothing(name, backend, start):
-    url, syncer = start(name, backend), None if PROFILES[name].has_conditions else "a"
+@pytest.mark.parametrize("name", PROFILES)
+def test_two_nodes_lose_nothing(name, start):
+    url, syncer = start(name), None if PROFILES[name].has_conditions else "a"
 
     def train(node):
         model, events = ToyModel(), []

@@ -75,7 +75,7 @@ class Installation:
         self._given_versions = self._describe_given() if host.settings.python else None
         self._own = supplies.packages.installed  # these were being read meanwhile
 
-        chosen = self._choose_packages(host, greeting["platform"], "obstore" if supplies.store.is_bucket else "")
+        chosen = self._choose_packages(host, greeting["platform"], supplies.store.extra)
         self.local_packages = {package.name: self._supply.read_local(package) for package in chosen if package.is_local}
         for package in self.local_packages.values():
             if package.notice:

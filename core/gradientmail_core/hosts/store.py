@@ -13,7 +13,7 @@ from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.directory_files import is_on_local_file_system
 from gradientmail_core.mailbox.directory_server import DirectoryServer
 from gradientmail_core.mailbox.routes import SshRoute
-from gradientmail_core.mailbox.urls import find_scheme, parse_file_url
+from gradientmail_core.mailbox.urls import AZURE_SCHEMES, GOOGLE_SCHEMES, find_scheme, parse_file_url
 from gradientmail_core.session.admin.command_connection import Connection, run_connected
 from gradientmail_core.ssh.link import Link, Message, refuse
 from gradientmail_core.utils.launch_environment import OWN_FOLDER
@@ -64,6 +64,16 @@ class Store:
     def is_bucket(self) -> bool:
         """Whether the mailbox is neither a directory of this computer nor one behind ``ssh://``."""
         return self._server is None and self._route is None
+
+    @property
+    def extra(self) -> str:
+        """The extra of this library that has the mailbox's client; empty if it needs none."""
+        if not self.is_bucket:
+            return ""
+        scheme = find_scheme(self.url)
+        if scheme in GOOGLE_SCHEMES:
+            return "gcs"
+        return "azure" if scheme in AZURE_SCHEMES else "s3"
 
     @property
     def is_on_this_disk(self) -> bool:

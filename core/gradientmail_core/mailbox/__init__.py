@@ -6,7 +6,7 @@ Read ``base.py`` first. It defines the interface :class:`Mailbox`, and what ever
 
 * ``directory.py``: a local or shared directory.
 * ``linked.py``: a directory on another machine, reached through ssh.
-* ``objectstore/``: buckets on S3, Google Cloud Storage and Azure, and the file systems of fsspec.
+* ``objectstore/``: buckets on S3, Google Cloud Storage and Azure.
 * ``memory.py``: a dictionary, for tests. It is the shortest example.
 
 **To add a store,** implement :class:`Mailbox` in a file here, and add its URL scheme to ``open_mailbox``. A bucket

@@ -2,8 +2,7 @@
 
 Special cases (Stores):
 
-* The URLs ``minio://host:9000/bucket/prefix`` and ``ceph://`` work too; add ``?tls=false`` for plain HTTP. The extras
-  ``s3``, ``gcs`` and ``azure`` install other clients, which ``backend=s3fs`` or ``backend=fsspec`` in the URL selects.
+* The URLs ``minio://host:9000/bucket/prefix`` and ``ceph://`` work too; add ``?tls=false`` for plain HTTP.
 * ``s3://`` also reads ``AWS_REGION``, ``AWS_ENDPOINT_URL``, and the endpoint in your AWS profile.
   ``AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true`` ignores that endpoint.
 * To renew keys from your own code, pass ``S3Mailbox(bucket, prefix, credential_provider=f)`` as the mailbox. A mailbox
@@ -15,7 +14,6 @@ Special cases (Stores):
 """
 
 import os
-import re
 import threading
 
 from gradientmail_core.errors import ConfigurationError
@@ -46,7 +44,7 @@ def open_mailbox(url: str | os.PathLike[str], *, must_exist: bool = False) -> Ma
             return DirectoryMailbox(parse_file_url(address), must_exist=must_exist)
         case "memory":
             return _open_memory_mailbox(address)
-        case "ssh" if not re.search("[?&]host=", address):  # with that setting, it is a URL of fsspec
+        case "ssh":
             return LinkedMailbox(SshRoute(address, must_exist=must_exist))
         case "relay":
             return LinkedMailbox(RelayRoute(address))

@@ -83,7 +83,6 @@ BY_NAME: Mapping[str, Prices] = {
 
 _BY_SCHEME = {
     "s3": S3,
-    "s3a": S3,
     "r2": R2,
     "hf": HUGGING_FACE,
     "gs": GCS,
@@ -91,7 +90,6 @@ _BY_SCHEME = {
     "az": AZURE,
     "abfs": AZURE,
     "abfss": AZURE,
-    "azure": AZURE,
 }
 _BY_ENDPOINT = {
     "r2.cloudflarestorage.com": R2,

@@ -14,12 +14,11 @@
 ====================================  ==============================================================
 
 Settings follow as a query, such as ``?endpoint_url=https://host&region=eu-west-1``, or ``?account=name`` for Azure.
-``backend`` selects the client library: ``obstore``, ``s3fs`` (S3) or ``fsspec`` (Google and Azure). Credentials come
-from the environment or the store's own configuration files, never from a URL.
+Credentials come from the environment or the store's own configuration files, never from a URL.
 
-Other schemes are left to fsspec. S3-compatible stores differ in the endpoint, the region, whether the bucket's name is
-part of the host name or of the path, and whether they accept optional checksums. A mistyped URL is refused: it would be
-taken for a directory on this machine, where a node trains alone.
+S3-compatible stores differ in the endpoint, the region, whether the bucket's name is part of the host name or of the
+path, and whether they accept optional checksums. A mistyped URL is refused: it would be taken for a directory on this
+machine, where a node trains alone.
 """
 
 import functools
@@ -46,7 +45,6 @@ _FREE_PREFIX = re.compile(r"(?:gs|gcs|az|abfss?)://[^/]*/([^?]*)")
 """Matches the prefix of a Google or Azure URL. These stores accept any prefix, even one that looks like a variable."""
 
 RequestChecksums: TypeAlias = Literal["when_required", "when_supported"]
-Backend: TypeAlias = Literal["auto", "s3fs", "obstore"]
 
 MAX_CONCURRENCY = 16
 """The default number of simultaneous requests. It is enough to hide the latency of small objects."""
@@ -54,7 +52,6 @@ MAX_CONCURRENCY = 16
 GOOGLE_SCHEMES = ("gs", "gcs")
 AZURE_SCHEMES = ("az", "abfs", "abfss")
 _HUGGING_FACE = "https://s3.hf.co/"
-_CLOUD_BACKENDS = ("auto", "obstore", "fsspec")
 
 
 def warn_of_bucket_name(path: str) -> None:
@@ -167,7 +164,6 @@ class S3Location:
     request_checksums: RequestChecksums = "when_supported"
     path_style: bool = False
     max_concurrency: int = MAX_CONCURRENCY
-    backend: Backend = "auto"
 
     @property
     def url(self) -> str:
@@ -205,7 +201,6 @@ def make_s3_location(
     region: str | None = None,
     request_checksums: RequestChecksums | None = None,
     max_concurrency: int = MAX_CONCURRENCY,
-    backend: Backend = "auto",
 ) -> S3Location:
     """Check the settings of an S3 mailbox, fill in the defaults, and return them as an :class:`S3Location`.
 
@@ -225,7 +220,6 @@ def make_s3_location(
     )
     _require(max_concurrency > 0, f"max_concurrency is {max_concurrency}.", "Use 1 or more.")
     _check_choice("request_checksums", request_checksums or "when_required", get_args(RequestChecksums))
-    _check_choice("backend", backend, get_args(Backend))
     if endpoint_url:
         _check_endpoint(endpoint_url)
 
@@ -238,7 +232,6 @@ def make_s3_location(
         request_checksums=request_checksums or ("when_supported" if is_amazon else "when_required"),
         path_style=not is_amazon or "." in bucket,  # Amazon's certificate covers no host name with another dot
         max_concurrency=max_concurrency,
-        backend=backend,
     )
 
 
@@ -322,13 +315,7 @@ def _apply_query(
     ``endpoint_url`` and ``region`` are defaults, which the query may override. Raises :class:`ConfigurationError` for
     an unknown or invalid setting.
     """
-    known = ("endpoint_url", "region", "request_checksums", "max_concurrency", "backend")
-    unknown = sorted(set(url.query) - set(known))
-    _require(
-        not unknown,
-        f"The {url.scheme}:// URL has unknown settings: {', '.join(unknown)}.",
-        f"Known settings: {', '.join(known)}.",
-    )
+    check_url_settings(url, ("endpoint_url", "region", "request_checksums", "max_concurrency"))
     concurrency = url.query.get("max_concurrency", str(MAX_CONCURRENCY))
     _require(
         concurrency.isascii() and concurrency.isdigit(),
@@ -342,7 +329,6 @@ def _apply_query(
         region=url.query.get("region", region),
         request_checksums=cast(RequestChecksums | None, url.query.get("request_checksums")),
         max_concurrency=int(concurrency),
-        backend=cast(Backend, url.query.get("backend", "auto")),
     )
 
 
@@ -379,20 +365,11 @@ def _require(condition: bool, cause: str, remedy: str) -> None:
         raise ConfigurationError(cause, remedy)
 
 
-def check_url_settings(url: StoreUrl) -> None:
-    """Raise :class:`ConfigurationError` if a Google or Azure URL has an unknown setting or backend.
-
-    Other URLs aren't checked, because fsspec's file systems may have any setting.
-    """
-    if url.scheme not in (*AZURE_SCHEMES, *GOOGLE_SCHEMES):
-        return
-    known = ("account", "endpoint_url", "backend") if url.scheme in AZURE_SCHEMES else ("backend",)
-    if unknown := sorted(set(url.query) - set(known)):
-        raise ConfigurationError(
-            f"The {url.scheme}:// URL has unknown settings: {', '.join(unknown)}.",
-            f"Known settings: {', '.join(known)}.",
-        )
-    if url.query.get("backend", "auto") not in _CLOUD_BACKENDS:
-        raise ConfigurationError(
-            f"The {url.scheme}:// URL has an unknown backend.", f"Use one of {', '.join(_CLOUD_BACKENDS)}."
-        )
+def check_url_settings(url: StoreUrl, known: tuple[str, ...]) -> None:
+    """Raise :class:`ConfigurationError` if the URL's query has a setting that isn't among the ``known`` ones."""
+    unknown = sorted(set(url.query) - set(known))
+    _require(
+        not unknown,
+        f"The {url.scheme}:// URL has unknown settings: {', '.join(unknown)}.",
+        f"Remove them. Known settings: {', '.join(known) or 'none'}.",
+    )

@@ -65,7 +65,7 @@ def test_sft_and_dpo_from_a_checkpoint_with_unequal_machines_a_replacement_and_n
     accept_key("FIRSTKEY")
     hand_out_key("FIRSTKEY")
     with restartable_seaweedfs(flags=[f"-s3.config={tmp_path / 'users.json'}"]) as store, stack:
-        command = ["-m", "gradientmail_core.tools.cli.main", "run", store.server.url("day", "obstore"), "--min-nodes=2"]
+        command = ["-m", "gradientmail_core.tools.cli.main", "run", store.server.url("day"), "--min-nodes=2"]
         command += ["--prefer=speed", "--", "sh", "-ec", SHELL, SCRIPT]
         assert start("owner", SCRIPT, "SFT", str(ROWS["SFT"]), CRASH_AT="10").wait() == 0, read("owner")
         start("owner", *command)

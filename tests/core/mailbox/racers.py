@@ -20,12 +20,6 @@ from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.mailbox import CreateOutcome, open_mailbox
 from gradientmail_core.mailbox.objectstore.s3_client import configure_session
 
-LIBRARIES = {
-    "obstore": "gradientmail_core.mailbox.objectstore.s3_obstore",
-    "s3fs": "gradientmail_core.mailbox.objectstore.s3fs",
-    "fsspec": "adlfs",
-}
-
 
 def raced_key(number: int) -> str:
     """The key of one race."""
@@ -59,10 +53,10 @@ async def race(url: str, racer: int, keys: int) -> list[str]:
 
 def main(url: str, racers: int, keys: int) -> None:
     """Run the race; exits with 1 if a racer failed."""
-    for backend, library in LIBRARIES.items():
-        if f"backend={backend}" in url:
-            importlib.import_module(library)
-    if url.startswith("s3:"):  # otherwise each racer reads the description of the API
+    if url.startswith("az:"):
+        importlib.import_module("gradientmail_core.mailbox.objectstore.obstore")
+    if url.startswith("s3:"):  # otherwise each racer imports the client, and reads the description of the API
+        importlib.import_module("gradientmail_core.mailbox.objectstore.s3fs")
         configure_session(session := botocore.session.get_session())
         session.create_client("s3", "us-east-1", endpoint_url="http://127.0.0.1")
     gc.freeze()  # otherwise each racer copies all pages when it looks for garbage

@@ -26,7 +26,6 @@ from typing import Any
 from unittest import mock
 
 from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
-from gradientmail_core.mailbox.urls import Backend
 
 ACCESS_KEY, SECRET_KEY = "AKIDCONTRACTTEST", "secret-of-the-contract-test"
 BUCKET = "mailbox"
@@ -62,15 +61,13 @@ class S3Server:
     endpoint_url: str
     bucket: str = BUCKET
 
-    def mailbox(self, prefix: str, backend: Backend) -> S3Mailbox:
+    def mailbox(self, prefix: str) -> S3Mailbox:
         """A new mailbox below ``prefix``."""
-        return S3Mailbox(
-            self.bucket, prefix, endpoint_url=self.endpoint_url, backend=backend, credential_provider=given_credentials
-        )
+        return S3Mailbox(self.bucket, prefix, endpoint_url=self.endpoint_url, credential_provider=given_credentials)
 
-    def url(self, prefix: str, backend: Backend) -> str:
+    def url(self, prefix: str) -> str:
         """The mailbox's URL, for a process with :func:`environment`."""
-        return f"s3://{self.bucket}/{prefix}?endpoint_url={self.endpoint_url}&backend={backend}"
+        return f"s3://{self.bucket}/{prefix}?endpoint_url={self.endpoint_url}"
 
 
 def given_credentials() -> Credentials:
@@ -199,10 +196,10 @@ class AzureServer:
     account: str = "devstoreaccount1"
     key: str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
 
-    def url(self, prefix: str, backend: str = "obstore") -> str:
+    def url(self, prefix: str) -> str:
         """A mailbox's URL, for a process with AZURE_STORAGE_ACCOUNT_KEY."""
         endpoint = f"http://127.0.0.1:{self.port}/{self.account}"
-        return f"az://{BUCKET}/{prefix}?account={self.account}&endpoint_url={endpoint}&backend={backend}"
+        return f"az://{BUCKET}/{prefix}?account={self.account}&endpoint_url={endpoint}"
 
     def make_container(self) -> bool:
         """Create the container. Returns False while the server doesn't respond."""

@@ -66,9 +66,8 @@ async def test_failed_deletes_are_repeated_later(clock, caplog, error):
     assert [await mailbox.get(key) for key in "abc"] == [b"old", None, b"new"]
 
 
-@pytest.mark.parametrize("client", ["s3 obstore", "s3 s3fs", "az obstore", "az fsspec", "gs obstore"])
-async def test_every_client_gets_a_late_key(client, tmp_path, monkeypatch):
-    scheme, backend = client.split()
+@pytest.mark.parametrize("scheme", ["s3", "az", "gs"])
+async def test_every_client_gets_a_late_key(scheme, tmp_path, monkeypatch):
     valid, file = "first", tmp_path / "credentials"
 
     def answer(request):
@@ -91,9 +90,7 @@ async def test_every_client_gets_a_late_key(client, tmp_path, monkeypatch):
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "account")
     with scripted(answer) as server:
         renew()
-        store = open_mailbox(
-            f"{scheme}://bucket/run?backend={backend}" + f"&endpoint_url={server.url}" * (scheme != "gs")
-        )
+        store = open_mailbox(f"{scheme}://bucket/run" + f"?endpoint_url={server.url}" * (scheme != "gs"))
         clock = SystemClock()
         mailbox = RetryingMailbox(store, clock, random.Random(0), renew, RetryPolicy(first_wait=0.01), Access())
         await mailbox.put("a", b"1")

@@ -19,7 +19,6 @@ from gradientmail_core.mailbox import (
 )
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.protected import ProtectedMailbox
-from gradientmail_core.mailbox.urls import Backend
 from gradientmail_core.utils.clock import SystemClock
 from tests.core.mailbox import contract
 from tests.core.mailbox.contract import Open, Scenario
@@ -62,20 +61,20 @@ def wrapped(wrap: Wrap) -> Callable[[pytest.FixtureRequest], Open]:
     return over_memory
 
 
-def over_s3(server: str, backend: Backend) -> Callable[[pytest.FixtureRequest], Open]:
+def over_s3(server: str) -> Callable[[pytest.FixtureRequest], Open]:
     def open_s3(request: pytest.FixtureRequest) -> Open:
         running: S3Server = request.getfixturevalue(f"{server}_server")
         prefix = f"contract-{secrets.token_hex(4)}"
-        return lambda: running.mailbox(prefix, backend)
+        return lambda: running.mailbox(prefix)
 
     return open_s3
 
 
-def over_azure(backend: str) -> Callable[[pytest.FixtureRequest], Open]:
+def over_azure() -> Callable[[pytest.FixtureRequest], Open]:
     def open_azure(request: pytest.FixtureRequest) -> Open:
         server: AzureServer = request.getfixturevalue("azure_server")
         request.getfixturevalue("monkeypatch").setenv("AZURE_STORAGE_ACCOUNT_KEY", server.key)
-        url = server.url(f"contract-{secrets.token_hex(4)}", backend)
+        url = server.url(f"contract-{secrets.token_hex(4)}")
         return lambda: open_mailbox(url)
 
     return open_azure
@@ -92,12 +91,9 @@ MAILBOXES: dict[str, Callable[[pytest.FixtureRequest], Open]] = {
     "encrypted": wrapped(lambda mailbox: ProtectedMailbox(mailbox, SECRET, SystemClock(), encrypt=True)),
     "faultless": wrapped(lambda inner: FaultyMailbox(inner, SystemClock(), random.Random(0), Faults())),
     "retrying": wrapped(lambda inner: RetryingMailbox(inner, SystemClock(), random.Random(0))),
-    "s3fs-seaweedfs": over_s3("seaweedfs", "s3fs"),
-    "s3fs-moto": over_s3("moto", "s3fs"),
-    "obstore-seaweedfs": over_s3("seaweedfs", "obstore"),
-    "obstore-moto": over_s3("moto", "obstore"),
-    "obstore-azurite": over_azure("obstore"),
-    "adlfs-azurite": over_azure("fsspec"),
+    "s3fs-seaweedfs": over_s3("seaweedfs"),
+    "s3fs-moto": over_s3("moto"),
+    "obstore-azurite": over_azure(),
 }
 
 
@@ -127,6 +123,5 @@ def test_closed_directory(tmp_path: Path) -> None:
     asyncio.run(contract.closed_mailbox_raises(lambda: DirectoryMailbox(tmp_path)))
 
 
-@pytest.mark.parametrize("backend", ["s3fs", "obstore"])
-def test_closed_object_store(moto_server: S3Server, backend: Backend) -> None:
-    asyncio.run(contract.closed_mailbox_raises(lambda: moto_server.mailbox("closed", backend)))
+def test_closed_object_store(moto_server: S3Server) -> None:
+    asyncio.run(contract.closed_mailbox_raises(lambda: moto_server.mailbox("closed")))

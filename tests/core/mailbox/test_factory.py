@@ -94,12 +94,10 @@ def test_permission_is_checked_before_writing(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.parametrize(
     ("missing", "url", "command"),
     [
-        ({"s3fs", "obstore", "botocore"}, "s3://bucket/run", "pip install obstore botocore"),
-        ({"botocore"}, "s3://bucket/run", "pip install botocore"),
-        ({"s3fs"}, "s3://bucket/run?backend=s3fs", "pip install s3fs"),
-        ({"s3fs", "obstore"}, "hf://me/bucket/run", "pip install obstore"),
-        ({"obstore", "gcsfs"}, "gs://bucket/run", "pip install obstore"),
-        ({"obstore", "adlfs"}, "az://container/run", "pip install obstore"),
+        ({"s3fs", "botocore"}, "s3://bucket/run", "pip install s3fs"),
+        ({"s3fs"}, "hf://me/bucket/run", "pip install s3fs"),
+        ({"obstore"}, "gs://bucket/run", "pip install obstore"),
+        ({"obstore"}, "az://container/run", "pip install obstore"),
     ],
 )
 def test_missing_libraries(missing: set[str], url: str, command: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -44,7 +44,7 @@ def count_objects(bucket):
 
 @pytest.mark.parametrize("secret", [None, SECRET])
 def test_public_bucket_is_refused_and_stays_empty(bucket, secret):
-    url = bucket.url("run", "obstore")
+    url = bucket.url("run")
     with pytest.raises(ConfigurationError, match="Anybody can read"):
         train(url, secret=secret)
     with pytest.raises(ConfigurationError, match="Anybody can read"):
@@ -53,13 +53,13 @@ def test_public_bucket_is_refused_and_stays_empty(bucket, secret):
 
 
 def test_encrypted_run_may_use_a_public_bucket(bucket):
-    train(bucket.url("run", "obstore"), secret=SECRET, encrypt=True)
+    train(bucket.url("run"), secret=SECRET, encrypt=True)
     assert count_objects(bucket) > 0
 
 
 def test_user_may_allow_a_public_bucket(bucket, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_ALLOW_PUBLIC", "1")
-    train(bucket.url("run", "obstore"))
+    train(bucket.url("run"))
     assert count_objects(bucket) > 0
 
 

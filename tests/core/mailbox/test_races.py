@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.mailbox import Mailbox, open_mailbox
-from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox.racers import body_of, raced_key
 from tests.core.mailbox.servers import AzureServer, S3Server, environment
 
@@ -45,14 +44,12 @@ def test_directory_has_one_winner(request: pytest.FixtureRequest) -> None:
     assert not list(tmp_path.rglob(".*"))
 
 
-@pytest.mark.parametrize("backend", ["obstore", "s3fs"])
-def test_object_store_has_one_winner(s3_server: S3Server, backend: Backend) -> None:
-    winners = raced(s3_server.url(f"races-{backend}", backend), 3)
-    asyncio.run(holds_winners(s3_server.mailbox(f"races-{backend}", backend), winners))
+def test_object_store_has_one_winner(s3_server: S3Server) -> None:
+    winners = raced(s3_server.url("races"), 3)
+    asyncio.run(holds_winners(s3_server.mailbox("races"), winners))
 
 
-@pytest.mark.parametrize("backend", ["obstore", "fsspec"])
-def test_azure_has_one_winner(azure_server: AzureServer, backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_azure_has_one_winner(azure_server: AzureServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", azure_server.key)
-    url = azure_server.url(f"races-{backend}", backend)
+    url = azure_server.url("races")
     asyncio.run(holds_winners(open_mailbox(url), raced(url, 5)))

@@ -141,7 +141,7 @@ def test_url_round_trip(url: str) -> None:
         "s3://bucket/.hidden",
         "s3://bu cket/run",
         "s3://bucket/run?regoin=x",
-        "s3://bucket/run?backend=boto3",
+        "s3://bucket/run?client=boto3",
         "s3://bucket/run?request_checksums=never",
         "s3://bucket/run?max_concurrency=0",
         "s3://bucket/run?max_concurrency=many",

@@ -1,14 +1,42 @@
-"""Finds out which kind of application default credentials a machine has: obstore understands only some."""
+"""Google's application default credentials: obstore reads the common kinds, and google-auth the others."""
 
 import json
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.utils.user_text import read_variable
 
+if TYPE_CHECKING:
+    from obstore.store import GCSCredentialProvider
+
 VARIABLE = "GOOGLE_APPLICATION_CREDENTIALS"
 GCLOUD_FILE = "~/.config/gcloud/application_default_credentials.json"
 OBSTORE_KINDS = frozenset({None, "service_account", "authorized_user"})
+_SCOPE = "https://www.googleapis.com/auth/cloud-platform"  # impersonating a service account needs this one
+
+
+def find_token_provider() -> "GCSCredentialProvider | None":
+    """Return a source of tokens for credentials that obstore can't read, such as workload identity federation.
+
+    Returns None for those that it can. Raises :class:`ConfigurationError` if the credentials can't be used.
+    """
+    kind = read_credentials_kind()
+    if kind in OBSTORE_KINDS:
+        return None
+    try:
+        import google.auth
+        from obstore.auth.google import GoogleCredentialProvider
+
+        return GoogleCredentialProvider(google.auth.default(scopes=[_SCOPE])[0])
+    except ImportError:
+        raise ConfigurationError(
+            f"Google's credentials of the type {kind!r} need google-auth.", "Run: pip install 'google-auth[requests]'"
+        ) from None
+    except google.auth.exceptions.GoogleAuthError as error:  # its text may quote a token
+        raise ConfigurationError(
+            f"Google's credentials of the type {kind!r} don't work ({type(error).__name__}).", f"Check {VARIABLE}."
+        ) from None
 
 
 def read_credentials_kind() -> str | None:

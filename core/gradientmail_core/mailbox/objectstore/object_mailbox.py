@@ -35,10 +35,6 @@ from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
 T = TypeVar("T")
 
 MAX_PARTS = 10_000  # of one multipart upload, on S3 and compatible stores
-UPLOADS_NOT_LISTED = (
-    "This store's unfinished uploads can't be listed.",
-    "Add a lifecycle rule to the bucket that aborts them; Azure deletes them after a week.",
-)
 
 
 class Transport(Protocol):

@@ -1,7 +1,4 @@
-"""Google Cloud Storage and Azure through obstore, which transfers objects on threads of its own.
-
-S3 builds on the same transport: see :mod:`gradientmail_core.mailbox.objectstore.s3_obstore`.
-"""
+"""Google Cloud Storage and Azure through obstore, which transfers objects on threads of its own."""
 
 import asyncio
 import re
@@ -15,7 +12,8 @@ from obstore.store import AzureStore, GCSStore, ObjectStore
 
 from gradientmail_core.errors import MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox.base import Body, Entry, as_bytes, check_size
-from gradientmail_core.mailbox.objectstore.object_mailbox import UPLOADS_NOT_LISTED, choose_part_size
+from gradientmail_core.mailbox.objectstore.google_credentials import find_token_provider
+from gradientmail_core.mailbox.objectstore.object_mailbox import choose_part_size
 from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse, describe_network_fault
 from gradientmail_core.mailbox.objectstore.server_clock import measure_clock_offset
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
@@ -39,8 +37,9 @@ RETRY_CONFIG: "RetryConfig" = {"max_retries": 0, "retry_timeout": timedelta(seco
 
 
 def open_google_store(bucket: str) -> ObjectStore:
-    """Return obstore's client for a Google bucket, with credentials of a service account, a user or the machine."""
-    return GCSStore(bucket, client_options=CLIENT_CONFIG, retry_config=RETRY_CONFIG)
+    """Return obstore's client for a Google bucket, with the application default credentials."""
+    provider = find_token_provider()
+    return GCSStore(bucket, client_options=CLIENT_CONFIG, retry_config=RETRY_CONFIG, credential_provider=provider)
 
 
 def open_azure_store(
@@ -108,7 +107,10 @@ class ObstoreTransport:
 
     async def find_unfinished_uploads(self, prefix: str, older_than: float, remove: bool) -> UnfinishedWrites:
         """Raise :class:`MailboxUnsupported`, because obstore can't list unfinished uploads."""
-        raise MailboxUnsupported(*UPLOADS_NOT_LISTED)
+        raise MailboxUnsupported(
+            "This store's unfinished uploads can't be listed.",
+            "Add a lifecycle rule to the bucket that aborts them; Azure deletes them after a week.",
+        )
 
     async def read_store_info(self) -> StoreInfo:
         """Measure the store's clock, if its servers' address is known. All settings stay unknown."""

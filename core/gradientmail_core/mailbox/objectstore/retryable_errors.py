@@ -55,15 +55,13 @@ _TRANSIENT_4XX_CODES = frozenset(
         "XAmzContentSHA256Mismatch",
     }
 )
-WRONG_REGION_CODES = frozenset(
+_WRONG_REGION_CODES = frozenset(
     {"AuthorizationHeaderMalformed", "IllegalLocationConstraintException", "PermanentRedirect"}
 )
-CREDENTIAL_FAULTS = frozenset({"ClientAuthenticationError", "DefaultCredentialsError", "RefreshError"})
-"""The errors with which the libraries of Azure and Google say that they got no token."""
 _UNTRUSTED_CODE = "CertificateNotTrusted"
 _CERTIFICATE_FAULT = re.compile("CERTIFICATE_VERIFY_FAILED|InvalidCertificate|invalid peer certificate")
 _REMEDIES = {
-    **dict.fromkeys(WRONG_REGION_CODES, "Name the bucket's region: set AWS_REGION, or add ?region=NAME to the URL."),
+    **dict.fromkeys(_WRONG_REGION_CODES, "Name the bucket's region: set AWS_REGION, or add ?region=NAME to the URL."),
     "AccessDenied": "The credentials need permission to read, write, list and delete below the prefix.",
     "ContainerNotFound": "Create the container, or check its name.",
     "InvalidKey": "Delete the objects below the prefix whose names have empty segments, '.' or '..'.",
@@ -111,8 +109,7 @@ def may_need_credentials(response: ErrorResponse) -> bool:
 
     Stores have many codes for a revoked key, so any refusal but a 404 counts.
     """
-    is_refused = classify_error(response) in (ErrorKind.EXPIRED, ErrorKind.DENIED) and response.status != 404
-    return is_refused or response.code in CREDENTIAL_FAULTS
+    return classify_error(response) in (ErrorKind.EXPIRED, ErrorKind.DENIED) and response.status != 404
 
 
 def to_mailbox_error(response: ErrorResponse, request: str) -> MailboxError:

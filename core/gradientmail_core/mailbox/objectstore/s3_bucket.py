@@ -1,4 +1,4 @@
-"""Requests about an S3 bucket as a whole, the same for both backends: listings, settings and unfinished uploads."""
+"""Requests about an S3 bucket as a whole: listings, settings and unfinished uploads."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -61,21 +61,6 @@ async def find_unfinished_uploads(
         if remove:
             await _send(send, "abort_multipart_upload", **target)
     return UnfinishedWrites(count, size)
-
-
-async def find_region(send: SendS3Request, bucket: str) -> str | None:
-    """Ask the store for the bucket's region, and return None if it doesn't say.
-
-    Amazon names the region even if it refuses the request.
-    """
-    try:
-        response = await _send(send, "head_bucket", Bucket=bucket)
-    except ClientError as error:
-        response = error.response
-        if response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0) >= 500:
-            raise
-    region: str | None = response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region")
-    return region
 
 
 async def read_bucket_info(send: SendS3Request, location: S3Location) -> StoreInfo:

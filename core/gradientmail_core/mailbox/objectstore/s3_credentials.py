@@ -11,7 +11,6 @@ import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import TypeAlias
 
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, MailboxUnavailable
@@ -61,15 +60,8 @@ class CredentialSource:
         """
         async with self._lock:
             if self._newest is None or not self._newest.is_valid(RENEW_BEFORE):
-                await self._refresh()
-            return self.newest
-
-    @property
-    def newest(self) -> Credentials:
-        """The cached credentials, without a refresh. Raises :class:`MailboxUnavailable` if there are none yet."""
-        if self._newest is None:
-            raise MailboxUnavailable("The credential provider has not answered yet.")
-        return self._newest
+                return await self._refresh()
+            return self._newest
 
     async def renew(self, refused_generation: int) -> bool:
         """Call the provider again after the store has refused credentials, unless another request just has.
@@ -85,8 +77,8 @@ class CredentialSource:
                 await self._refresh(may_keep_old=False)
             return self._last_changed_generation > refused_generation
 
-    async def _refresh(self, may_keep_old: bool = True) -> None:
-        """Call the provider, cache its credentials, and increase :attr:`generation`.
+    async def _refresh(self, may_keep_old: bool = True) -> Credentials:
+        """Call the provider, cache and return its credentials, and increase :attr:`generation`.
 
         Args:
             may_keep_old: Ignore a failure of the provider if the cached credentials haven't expired.
@@ -101,7 +93,7 @@ class CredentialSource:
             if isinstance(error, MailboxDenied) and self._newest is None:
                 raise
             if may_keep_old and self._newest is not None and self._newest.is_valid():
-                return
+                return self._newest
             cause = f"The credential provider failed ({type(error).__name__})."
         else:
             old_expiry = self._newest.expires_at if self._newest else None
@@ -110,7 +102,7 @@ class CredentialSource:
                 self._last_changed_generation = self.generation + 1
             self._newest = credentials
             self.generation += 1
-            return
+            return credentials
         raise MailboxUnavailable(cause)  # outside the handler, so that the provider's error text isn't shown
 
 
@@ -132,34 +124,11 @@ def read_configured_region() -> str | None:
 
     Raises :class:`ConfigurationError` if the selected AWS profile doesn't exist.
     """
-    return _read_aws_setting("region")
-
-
-def read_configured_certificates() -> bytes | None:
-    """Return the content of the file of certificate authorities, or None if none is configured.
-
-    ``AWS_CA_BUNDLE`` or the profile's ``ca_bundle`` names the file. Raises :class:`ConfigurationError` if it can't be
-    read.
-    """
-    path = _read_aws_setting("ca_bundle")
-    try:
-        return None if path is None else Path(path).expanduser().read_bytes()
-    except OSError as error:
-        raise ConfigurationError(
-            f"The certificates in {path} can't be read: {error.strerror}.", "Check AWS_CA_BUNDLE and ~/.aws/config."
-        ) from None
-
-
-def _read_aws_setting(name: str) -> str | None:
-    """Return a setting from AWS's environment variables or profile, or None if it isn't set.
-
-    Raises :class:`ConfigurationError` if the selected profile doesn't exist.
-    """
     from botocore.exceptions import ProfileNotFound
     from botocore.session import Session
 
     try:
-        value = Session().get_config_variable(name)
+        value = Session().get_config_variable("region")
     except ProfileNotFound:
         raise ConfigurationError(
             f"There is no AWS profile {os.environ.get('AWS_PROFILE', '')!r}.", "Check AWS_PROFILE and ~/.aws/config."

@@ -12,7 +12,6 @@ from urllib.parse import parse_qsl, urlsplit
 
 from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialProvider
-from gradientmail_core.mailbox.urls import Backend
 
 ACCESS, SECRET, TOKEN = "AKIASCRIPTEDACCESS", "scripted-secret-key", "scripted-session-token"
 SECRETS = (ACCESS, SECRET, TOKEN)
@@ -80,11 +79,9 @@ class Endpoint:
         """Its address."""
         return f"{self._scheme}://127.0.0.1:{self.server.server_port}"
 
-    def mailbox(self, backend: Backend, provider: CredentialProvider | None = None, prefix: str = "run") -> S3Mailbox:
+    def mailbox(self, provider: CredentialProvider | None = None, prefix: str = "run") -> S3Mailbox:
         """A mailbox on this server."""
-        return S3Mailbox(
-            "bucket", prefix, endpoint_url=self.url, backend=backend, credential_provider=provider or given_credentials
-        )
+        return S3Mailbox("bucket", prefix, endpoint_url=self.url, credential_provider=provider or given_credentials)
 
     def _handler(self) -> type[BaseHTTPRequestHandler]:
         endpoint = self

@@ -1,11 +1,13 @@
 import json
+import sys
 
 import pytest
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.mailbox.objectstore import client_library_choice, fsspec
 from gradientmail_core.mailbox.objectstore.google_credentials import VARIABLE, read_credentials_kind
+from gradientmail_core.mailbox.objectstore.obstore import ObstoreTransport, open_google_store
+from tests.core.mailbox.objectstore.scripted import Reply, scripted
 
 
 @pytest.fixture
@@ -15,16 +17,30 @@ def file(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("kind", ["external_account", "impersonated_service_account"])
-def test_other_credentials_use_gcsfs(kind, file, monkeypatch):
+def test_other_credentials_need_google_auth(kind, file, monkeypatch):
     file.write_text(json.dumps({"type": kind}))
-    monkeypatch.setattr(client_library_choice, "_is_installed", lambda library: library == "obstore")
-    with pytest.raises(ConfigurationError, match=f"'{kind}' work only with gcsfs. Run: pip install gcsfs"):
+    monkeypatch.setitem(sys.modules, "google.auth", None)
+    with pytest.raises(ConfigurationError, match=f"'{kind}' need google-auth. Run: pip install"):
         open_mailbox("gs://bucket/run")
-    opened = []
-    monkeypatch.setattr(client_library_choice, "_is_installed", lambda library: True)
-    monkeypatch.setattr(fsspec, "open_file_system", opened.append)
-    open_mailbox("gs://bucket/run")
-    assert opened == ["gs"]
+
+
+async def test_federated_identity_signs_the_requests(file, tmp_path, monkeypatch):
+    pytest.importorskip("google.auth")
+
+    def answer(request):
+        token = json.dumps({"access_token": "exchanged", "expires_in": 3600}).encode()
+        return Reply(body=token if request.path == "/token" else b"")
+
+    (tmp_path / "identity").write_text("identity")
+    with scripted(answer) as endpoint:
+        login = {"type": "external_account", "audience": "pool", "subject_token_type": "jwt"}
+        login |= {"token_url": f"{endpoint.url}/token", "credential_source": {"file": str(tmp_path / "identity")}}
+        file.write_text(json.dumps(login))
+        monkeypatch.setenv("GOOGLE_BASE_URL", endpoint.url)
+        store = open_google_store("bucket")
+        assert store.config["base_url"] == endpoint.url
+        await ObstoreTransport(store).put("a", b"x")
+    assert endpoint.requests[-1].headers["authorization"] == "Bearer exchanged"
 
 
 def test_unusable_file_is_named(file):

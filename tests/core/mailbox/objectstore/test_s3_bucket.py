@@ -12,10 +12,11 @@ from botocore.parsers import ResponseParserError
 from gradientmail_core.mailbox import Entry, open_mailbox
 from gradientmail_core.mailbox.objectstore import ObjectMailbox
 from gradientmail_core.mailbox.objectstore.s3_bucket import find_unfinished_uploads, list_pages, read_bucket_info
-from gradientmail_core.mailbox.objectstore.s3_client import S3Client, SendS3Request
+from gradientmail_core.mailbox.objectstore.s3_client import SendS3Request
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
+from gradientmail_core.mailbox.objectstore.s3fs import S3fsTransport
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
-from gradientmail_core.mailbox.urls import Backend, S3Location
+from gradientmail_core.mailbox.urls import S3Location
 from tests.core.mailbox.objectstore.scripted import (
     Endpoint,
     Reply,
@@ -34,12 +35,11 @@ DATE = "Mon, 30 Nov 2026 12:00:00 GMT"
 async def requests_to(script: Callable[[Request], Reply]) -> AsyncIterator[tuple[SendS3Request, Endpoint, S3Location]]:
     """A client of an endpoint that answers by ``script``."""
     source = CredentialSource(given_credentials)
-    await source.current()
     with scripted(script) as endpoint:
         location = S3Location("bucket", "runs/one", endpoint_url=endpoint.url, path_style=True)
-        s3 = S3Client(location, source)
-        yield s3.request, endpoint, location
-        s3.close()
+        s3 = S3fsTransport(location, source)
+        yield s3._request, endpoint, location
+        await s3.close()
 
 
 async def list_entries(document: bytes) -> list[Entry]:
@@ -150,17 +150,16 @@ async def test_object_lock() -> None:
     assert (await read_info(object_lock=Reply(404, "ObjectLockConfigurationNotFoundError"))).object_lock is False
 
 
-@pytest.mark.parametrize("backend", ["s3fs", "obstore"])
-async def test_settings_of_a_real_server(moto_server: S3Server, backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_settings_of_a_real_server(moto_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "a")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "b")
-    bucket = f"described-{backend}"
+    bucket = "described"
     s3 = client(moto_server.endpoint_url)
     s3.create_bucket(Bucket=bucket)
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     rule = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 3}}
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
-    mailbox = open_mailbox(f"s3://{bucket}/run?endpoint_url={moto_server.endpoint_url}&backend={backend}")
+    mailbox = open_mailbox(f"s3://{bucket}/run?endpoint_url={moto_server.endpoint_url}")
     assert isinstance(mailbox, ObjectMailbox)
     info = await mailbox.read_store_info()
     await mailbox.close()
@@ -168,20 +167,19 @@ async def test_settings_of_a_real_server(moto_server: S3Server, backend: str, mo
     assert info.clock_offset is not None and abs(info.clock_offset) < 30.0
 
 
-@pytest.mark.parametrize("backend", ["s3fs", "obstore"])
-async def test_unfinished_uploads_are_aborted(seaweedfs_server: S3Server, backend: Backend) -> None:
-    s3, bucket, prefix = client(seaweedfs_server.endpoint_url), seaweedfs_server.bucket, f"crashed-{backend}"
-    keys = (f"{prefix}/a", f"{prefix}/b c", f"other-{backend}/c")
+async def test_unfinished_uploads_are_aborted(seaweedfs_server: S3Server) -> None:
+    s3, bucket, prefix = client(seaweedfs_server.endpoint_url), seaweedfs_server.bucket, "crashed"
+    keys = (f"{prefix}/a", f"{prefix}/b c", "other/c")
     ids = {key: s3.create_multipart_upload(Bucket=bucket, Key=key)["UploadId"] for key in keys}
     s3.upload_part(Bucket=bucket, Key=keys[0], UploadId=ids[keys[0]], PartNumber=1, Body=b"x" * 1000)
-    mailbox = seaweedfs_server.mailbox(prefix, backend)
+    mailbox = seaweedfs_server.mailbox(prefix)
     assert await mailbox.find_unfinished_writes(3600, remove=True) == UnfinishedWrites(0, 0)
     for remove in (False, True):
         assert await mailbox.find_unfinished_writes(-60, remove=remove) == UnfinishedWrites(2, 1000)
     assert await mailbox.find_unfinished_writes(-60, remove=True) == UnfinishedWrites(0, 0)
     await mailbox.close()
     left = [upload["Key"] for upload in s3.list_multipart_uploads(Bucket=bucket).get("Uploads", [])]
-    assert f"other-{backend}/c" in left and not any(key.startswith(prefix) for key in left)
+    assert "other/c" in left and not any(key.startswith(prefix) for key in left)
 
 
 def upload_script(date: str) -> Callable[[Request], Reply]:

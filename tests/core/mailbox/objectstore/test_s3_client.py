@@ -1,4 +1,4 @@
-"""botocore as both S3 backends use it; test_client_library_choice.py covers credentials, retries and errors."""
+"""The errors and settings of botocore."""
 
 from datetime import UTC, datetime
 
@@ -8,9 +8,7 @@ from botocore.parsers import ResponseParserError
 from botocore.session import Session
 
 from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse
-from gradientmail_core.mailbox.objectstore.s3_client import S3Client, configure_session, parse_botocore_error
-from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
-from gradientmail_core.mailbox.urls import S3Location
+from gradientmail_core.mailbox.objectstore.s3_client import configure_session, parse_botocore_error
 from tests.core.mailbox.objectstore.scripted import Reply, given_credentials, in_turn, listing_document, scripted
 
 
@@ -36,20 +34,11 @@ def test_errors_become_responses(error: Exception, response: ErrorResponse | Non
     assert parse_botocore_error(error) == response
 
 
-async def test_configured_endpoints_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """obstore reads none of them, and both must use the same server."""
-    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:9")
-    client = S3Client(S3Location("bucket"), CredentialSource(given_credentials))
-    assert client._create_client().meta.endpoint_url == "https://s3.amazonaws.com"
-
-
-async def test_requests_use_the_newest_credentials() -> None:
-    source = CredentialSource(given_credentials)
-    await source.current()
+async def test_requests_use_the_providers_credentials() -> None:
     with scripted(in_turn(Reply(body=listing_document([])))) as endpoint:
-        client = S3Client(S3Location("bucket", endpoint_url=endpoint.url, path_style=True), source)
-        await client.request("list_objects_v2", Bucket="bucket")
-        client.close()
+        mailbox = endpoint.mailbox()
+        assert await anext(mailbox.list(""), None) is None
+        await mailbox.close()
     (request,) = endpoint.requests
     assert f"Credential={given_credentials().access_key}/" in request.headers["authorization"]
     assert request.headers["x-amz-security-token"] == given_credentials().session_token

@@ -81,8 +81,6 @@ async def test_failed_provider_is_called_again() -> None:
     source = CredentialSource(Provider(OSError("x"), Credentials("a", "b")))
     with pytest.raises(MailboxUnavailable, match="OSError"):
         await source.current()
-    with pytest.raises(MailboxUnavailable):
-        _ = source.newest
     assert (await source.current()).access_key == "a"
 
 
