@@ -98,9 +98,8 @@ def test_job_trains_with_arguments_of_one_trainer(trainer, options, train, tmp_p
     train(trainer, mailbox=gm.open_mailbox(tmp_path / "run"), **options)
 
 
-@pytest.mark.parametrize("backend", ["obstore", "s3fs"])
-def test_job_trains_with_a_bucket_object(backend, train, moto_server):
-    mailbox = moto_server.mailbox(f"object-{backend}", backend)
+def test_job_trains_with_a_bucket_object(train, moto_server):
+    mailbox = moto_server.mailbox("object")
     train("hf", mailbox=mailbox)
     asyncio.run(mailbox.close())
 

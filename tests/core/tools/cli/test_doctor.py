@@ -24,16 +24,15 @@ def test_directory_is_suitable(tmp_path: Path, capsys: pytest.CaptureFixture[str
 
 
 @pytest.mark.sweep(first=1)
-@pytest.mark.parametrize("backend", ["obstore", "s3fs"])
 def test_gateway_that_drops_the_condition(
-    moto_server: S3Server, backend: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    moto_server: S3Server, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
-    prefix = f"dropped-{backend}"
+    prefix = "dropped"
     with proxied(moto_server.endpoint_url) as proxy:
         proxy.weather = Weather(unconditional=True)
-        url = f"s3://{moto_server.bucket}/{prefix}?endpoint_url={proxy.url}&backend={backend}"
+        url = f"s3://{moto_server.bucket}/{prefix}?endpoint_url={proxy.url}"
         assert run_command(["doctor", url, "--mebibytes", "1", "--races", "1"]) == EXIT_CODES["limited"]
         proxy.weather = Weather()
         assert run_command(["doctor", url, "--mebibytes", "1", "--races", "1"]) == 0

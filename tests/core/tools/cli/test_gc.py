@@ -141,14 +141,13 @@ def credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
 
 
-@pytest.mark.parametrize("backend", ["obstore", "s3fs"])
 def test_bucket_with_unfinished_uploads_and_versioning(
-    moto_server: S3Server, credentials: None, backend: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    moto_server: S3Server, credentials: None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    s3, bucket, prefix = client(moto_server.endpoint_url), f"versioned-{backend}", "run"
+    s3, bucket, prefix = client(moto_server.endpoint_url), "versioned", "run"
     s3.create_bucket(Bucket=bucket)
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
-    url = S3Server(moto_server.endpoint_url, bucket).url(prefix, "s3fs" if backend == "s3fs" else "obstore")
+    url = S3Server(moto_server.endpoint_url, bucket).url(prefix)
     train(url)
     s3.put_object(Bucket=bucket, Key=f"{prefix}/{ORPHAN}", Body=BODY)
     upload = s3.create_multipart_upload(Bucket=bucket, Key=f"{prefix}/{SNAPSHOT}")["UploadId"]
@@ -167,11 +166,11 @@ def test_bucket_without_access(seaweedfs_server: S3Server, monkeypatch: pytest.M
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     with pytest.raises(MailboxDenied, match="refused") as caught:
-        run_command(["gc", seaweedfs_server.url("gc", "obstore")])
+        run_command(["gc", seaweedfs_server.url("gc")])
     assert "wrong" not in str(caught.value)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
     with pytest.raises(MailboxDenied, match="NoSuchBucket"):
-        run_command(["gc", S3Server(seaweedfs_server.endpoint_url, "nosuchbucket").url("gc", "obstore")])
+        run_command(["gc", S3Server(seaweedfs_server.endpoint_url, "nosuchbucket").url("gc")])
 
 
 def test_all_stages_are_cleaned(tmp_path):

@@ -70,20 +70,19 @@ def test_run_in_memory(capsys: pytest.CaptureFixture[str]) -> None:
     assert "No machine is training. Last merge: version 4" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("backend", ["obstore", "s3fs"])
 def test_run_in_a_bucket(
-    moto_server: S3Server, backend: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    moto_server: S3Server, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
-    url = moto_server.url(f"status-{backend}", "s3fs" if backend == "s3fs" else "obstore")
+    url = moto_server.url("status")
     train(url)
     assert run_command(["status", url]) == 0
     output = capsys.readouterr().out
     assert "No machine is training. Last merge: version 4" in output and "s ago" in output and "unknown" not in output
     assert SECRET_KEY not in output and ACCESS_KEY not in output
     with pytest.raises(MailboxDenied, match="NoSuchBucket"):
-        run_command(["status", S3Server(moto_server.endpoint_url, "nosuchbucket").url("run", "obstore")])
+        run_command(["status", S3Server(moto_server.endpoint_url, "nosuchbucket").url("run")])
 
 
 def test_no_run(tmp_path: Path) -> None:
