@@ -2,7 +2,7 @@
 
 import os
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import count_of, join_names
@@ -32,17 +32,16 @@ class FileDelivery:
         supplies: Has the project.
         host: The host and its options.
         link: The link to the host's agent.
-        greeting: The agent's description of the host, from the call ``greet``.
+        root: Our folder on the host.
         lines: Prints the progress.
     """
 
-    def __init__(self, supplies: Supplies, host: Recipient, link: Link, greeting: dict[str, Any], lines: Lines):
+    def __init__(self, supplies: Supplies, host: Recipient, link: Link, root: str, lines: Lines) -> None:
         self._supplies = supplies
         self._host = host
         self._link = link
-        self._greeting = greeting
         self._lines = lines
-        self._root = str(greeting["root"])
+        self._root = root
         self._transfer: Transfer | None = None
         self._progress = ""
 
@@ -60,7 +59,7 @@ class FileDelivery:
             transfer = self._compare(local_packages)
             self._announce(transfer, local_packages)
             self._note_progress(0, transfer.size)
-            transfer.send(self._host.address, self._root, has_rsync=self._greeting["has_rsync"])
+            transfer.send()
         changed = [os.path.relpath(path) for path in transfer.find_changed() if not is_log(path)]
         if changed:
             self._lines.say(f"warning: it got newer files than the training began with: {join_names(changed)}.")

@@ -46,7 +46,7 @@ class Shipment:
         self._greeting = greeting
         self._lines = lines
         self._root = str(greeting["root"])
-        self._files = FileDelivery(supplies, host, link, greeting, lines)
+        self._files = FileDelivery(supplies, host, link, self._root, lines)
         self._installation: Installation | None = None
 
     def deliver(self, access: Access) -> None:

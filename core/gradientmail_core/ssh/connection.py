@@ -24,8 +24,7 @@ from gradientmail_core.ssh.failures import explain_delay, explain_failure
 from gradientmail_core.ssh.hops import list_hops
 from gradientmail_core.ssh.link import Link, Message, allocate_bytes, refuse, write_all
 from gradientmail_core.ssh.program import READY, make_starter, pack_program
-from gradientmail_core.ssh.prompts import PROMPT_FILE
-from gradientmail_core.ssh.prompts import make_ssh_environment as make_ssh_environment
+from gradientmail_core.ssh.prompts import PROMPT_FILE, make_ssh_environment
 from gradientmail_core.ssh.refusals import Refusals
 from gradientmail_core.ssh.streams import open_pipe
 

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[3]
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/bin:/sbin") if sys.platform == "linux" else None
 MARK = "HOST_OF_TEST"
 UNSHARE = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-TOOLS = ("sh", "bash", "env", "sleep", "touch", "cat", "rsync", "uname")
+TOOLS = ("sh", "bash", "env", "sleep", "touch", "cat", "uname")
 
 
 @functools.cache

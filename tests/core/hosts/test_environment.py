@@ -57,7 +57,6 @@ def test_host_builds_the_environment_once(lab, user):
     host = lab.add("gpu", home=lab.folder / "a home")
     wheels, own = host.folder / "wheels", user.project.parent
     (host.tools / "uv").symlink_to(UV)
-    (host.tools / "rsync").unlink()
     host.configure(PIP_FIND_LINKS=str(wheels))
     for version in ("1.0", "2.0"):
         write_wheel(wheels, "pinned", version, f"VERSION = {version}")

@@ -19,7 +19,6 @@ from gradientmail_core.hosts.files.results import fetch_results
 from gradientmail_core.hosts.options.settings import Settings, parse_hosts
 from gradientmail_core.hosts.options.variables import collect_credentials, select_settings
 from gradientmail_core.hosts.store import Store
-from gradientmail_core.ssh.address import parse_address
 from gradientmail_core.ssh.link import Message
 from gradientmail_core.ssh.streams import link_socket
 
@@ -55,9 +54,9 @@ def read(**flags):
     return read_project(Settings([], {"GRADIENTMAIL_MAILBOX": os.path.abspath("runs/1")}, **flags))
 
 
-def send(link, root, has_rsync=False):
+def send(link):
     sending = transfer.Transfer(link, read().listing, lambda *_: None)
-    sending.send(parse_address("gpu"), str(root), has_rsync=has_rsync)
+    sending.send()
     return sorted(Path(name).name for name in sending.missing)
 
 
@@ -97,7 +96,7 @@ def test_edit_that_keeps_the_size_is_sent(project, tmp_path, connect, name):
     for seconds, content in enumerate([b"old", b"new"]):
         write(name, content=content)
         os.utime(name, (seconds, seconds))
-        send(link, root)
+        send(link)
         assert Path(f"{root}/files{project}", name).read_bytes() == content
 
 
@@ -110,15 +109,15 @@ def test_copy_follows_every_change(project, tmp_path, connect):
     write("large", content=os.urandom(2 * transfer.PIECE_BYTES + 1))
     os.mkdir("checkpoints")
     os.chmod("same", 0o700)
-    send(link, root)
-    assert (copy / "large").read_bytes() == Path("large").read_bytes() and send(link, root) == []
+    send(link)
+    assert (copy / "large").read_bytes() == Path("large").read_bytes() and send(link) == []
 
     for name in ("gone", "to_folder", "to_file/x"):
         os.unlink(name)
     os.rmdir("to_file")
     write("to_folder/x", "to_file", "large", "edited.py", copy / "spoiled", tmp_path / "own/kept", content=b"2")
     (copy / "link").symlink_to(tmp_path / "own")
-    assert send(link, root) == ["edited.py", "large", "spoiled", "to_file", "x"]
+    assert send(link) == ["edited.py", "large", "spoiled", "to_file", "x"]
 
     def describe(top):
         return {one.relative_to(top): one.is_file() and one.read_bytes() for one in top.rglob("*")}
@@ -128,16 +127,12 @@ def test_copy_follows_every_change(project, tmp_path, connect):
     )
 
 
-def test_rsync_sends_the_data(project, connect, lab):
-    host = lab.add("gpu")
-    if not (host.tools / "rsync").exists() or not transfer.is_rsync_safe():
-        pytest.skip("no recent rsync is installed")
-    (root := host.home / "a 'b' $c").mkdir()
-    agent, calls = Agent(root, root, root, None), []
-    link = connect(lambda call: calls.append(call.head["do"]) or agent.answer(call))
+def test_linked_data_with_odd_names_is_sent(project, tmp_path, connect):
+    (root := tmp_path / "a 'b' $c").mkdir()
+    link = connect(Agent(root, root, root, None).answer)
     write("../far/# a\n", content=(content := os.urandom(transfer.PIECE_BYTES)))
     os.symlink("../far", "data")
-    assert send(link, root, has_rsync=True) and not send(link, root) and "write" not in calls
+    assert send(link) and not send(link)
     assert Path(f"{root}/files{project}/data/# a\n").read_bytes() == content
 
 

@@ -25,9 +25,7 @@ from gradientmail_core.hosts.host import name_slot
 from gradientmail_core.hosts.options.settings import MachineSettings
 from gradientmail_core.hosts.terminal import waiting
 from gradientmail_core.hosts.terminal.lines import Lines
-from gradientmail_core.ssh.address import parse_address
 from gradientmail_core.tools.cli.main import run_command
-from tests.core.hosts.lab import write_program
 from tests.core.hosts.test_files import connect, project, read, write  # noqa: F401
 from tests.core.hosts.user import PYTHON, TRAIN
 
@@ -60,9 +58,9 @@ class Slot:
         self.leftovers.tell_of_set_aside(self.link, sending.aside, sending.size)
         return sending
 
-    def start(self, *, has_rsync=False):
+    def start(self):
         sending = self.compare()
-        sending.send(parse_address("gpu"), str(self.root), has_rsync=has_rsync)
+        sending.send()
         return sorted(Path(name).name for name in sending.missing)
 
     def write(self, *names, content=b"theirs"):
@@ -218,23 +216,6 @@ def test_large_file_continues_after_a_cut(slot):
 
     assert sum(len(call.body) for call in slot.calls if call.head["do"] == "write") == transfer.PIECE_BYTES + 1
     assert (slot.copy / "large").read_bytes() == content and not (slot.root / "set-aside").exists()
-
-
-@pytest.mark.parametrize(
-    ("version", "is_used"),
-    [
-        ("rsync  version 3.2.7  protocol version 31", False),
-        ("rsync  version 2.6.9  protocol version 29", False),
-        ("openrsync: protocol version 29", False),
-        ("rsync  version 3.10.0  protocol version 32", True),
-    ],
-)
-def test_old_rsync_never_talks_to_a_host(slot, tmp_path, monkeypatch, version, is_used):
-    write_program(tmp_path / "rsync", f'[ "$1" = --version ] && echo "{version}" && exit; : > {tmp_path}/used; exit 1')
-    monkeypatch.setenv("PATH", str(tmp_path))
-    write("data", content=bytes(transfer.PIECE_BYTES))
-    slot.start(has_rsync=True)
-    assert (tmp_path / "used").exists() == is_used and (slot.copy / "data").stat().st_size == transfer.PIECE_BYTES
 
 
 def test_long_wait_shows_progress(monkeypatch):

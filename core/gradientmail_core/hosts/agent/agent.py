@@ -134,14 +134,13 @@ class Agent:
     # -- preparing -----------------------------------------------------------------------------------------
 
     def do_greet(self) -> Message:
-        """Describe this host to the user's computer: its folder, relay URL, platform, rsync and started nodes."""
+        """Describe this host to the user's computer: its folder, relay URL, platform and started nodes."""
         system = {"sys_platform": sys.platform, "platform_system": platform.system()}
         return Message(
             {
                 "root": str(self._root),
                 "relay": f"relay://{self._private}/mailbox",
                 "platform": {**system, "platform_machine": platform.machine()},
-                "has_rsync": shutil.which("rsync") is not None,
                 "has_nodes": bool(self.nodes),
                 "compiler_warning": warn_of_compiler(self._tools),
             }

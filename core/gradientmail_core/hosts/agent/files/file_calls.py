@@ -56,7 +56,7 @@ class FileCalls:
             unwritten = unwritten[count:]
 
     def do_accept(self, body: memoryview) -> None:
-        """Mark files as completely received. ``body`` is JSON that maps each name to its size, or to null."""
+        """Mark files as completely received. ``body`` is JSON that maps each name to its size."""
         self._mirror.accept(json.loads(bytes(body)))
 
     def do_settle(self) -> None:

@@ -111,18 +111,16 @@ class Mirror:
             file.seek(offset)
             file.write(piece)
 
-    def accept(self, sizes: dict[str, int | None]) -> None:
+    def accept(self, sizes: dict[str, int]) -> None:
         """Finish files that have arrived whole: set their mode and time, and record their version.
 
         Args:
-            sizes: The final size of each file, which cuts off the rest of an older version. None leaves the size as it
-                is.
+            sizes: The final size of each file, which cuts off the rest of an older version.
         """
         for name, size in sizes.items():
             path = f"{self.root}/{name}"
             version, _, modified, mode = self._wanted[name]
-            if size is not None:
-                os.truncate(path, size)
+            os.truncate(path, size)
             os.chmod(path, mode)
             os.utime(path, ns=(modified, modified))
             self._note(name, [version, *_size_and_mtime(os.stat(path))])
