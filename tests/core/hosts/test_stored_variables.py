@@ -1,11 +1,11 @@
 """``--env NAME`` finds a value that is kept in a file."""
 
-import io
+import os
 
 import pytest
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.hosts.options.stored_variables import parse_dotenv
+from gradientmail_core.hosts.options.stored_variables import read_dotenv
 from gradientmail_core.hosts.options.variables import parse_env_options
 
 
@@ -34,7 +34,16 @@ def test_files_that_disagree_are_refused_until_one_is_exported(tmp_path):
     assert parse_env_options(["RATE"], {"RATE": "2"}) == {"RATE": "2"}
 
 
-def test_values_are_those_of_python_dotenv():
-    dotenv = pytest.importorskip("dotenv")
-    text = '# A=0\nexport A = 1 # one\nB="x\\n\\"y\\" #z"\nC=\'two\nlines\'\nD=${A}/${NO_SUCH:-d}\nE=\nF=a#b\n'
-    assert parse_dotenv(text, {}) == dotenv.dotenv_values(stream=io.StringIO(text))
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_files_are_read_as_people_save_them(encoding, newline, tmp_path):
+    text = 'export A = 1 # one\n# A=0\nB="x\\n\\"y\\" #z"\nC=\'two\nlines\'\nD=${A}/${NO_SUCH:-d}\nE=\nF=a#b\nG\n'
+    (tmp_path / ".env").write_text(text, encoding, newline=newline)
+    expected = {"A": "1", "B": 'x\n"y" #z', "C": "two\nlines", "D": "1/d", "E": "", "F": "a#b"}
+    assert read_dotenv(tmp_path / ".env") == expected
+
+
+def test_reference_prefers_an_exported_variable(tmp_path, monkeypatch):
+    monkeypatch.setenv("BASE", "exported")
+    (tmp_path / ".env").write_text("BASE=stored\nDATA=${BASE}/data\n")
+    assert parse_env_options(["DATA"], os.environ) == {"DATA": "exported/data"}

@@ -14,12 +14,11 @@ Special cases (Hosts):
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.hosts.options.stored_variables import find_stored_value
+from gradientmail_core.hosts.options.stored_variables import find_stored_value, read_dotenv
 from gradientmail_core.launcher.startup.gradientmail_hooks import OLDER_SEEDS
 from gradientmail_core.mailbox.aws_profile import read_endpoint_variable
 from gradientmail_core.mailbox.secret import read_literal_secret
@@ -116,8 +115,7 @@ def list_withheld(environment: Iterable[str], left_out: Sequence[str]) -> list[s
     names = set(environment)
     for path in left_out:
         if path.endswith(".env"):
-            with suppress(OSError, ValueError):
-                names.update(re.findall(r"(?m)^(?:export )?\s*(\w+)\s*=", Path(path).read_text("utf-8-sig")))
+            names.update(read_dotenv(Path(path)))
     return sorted(name for name in names if name.isidentifier() and not _NOT_OF_TRAINING.match(name))
 
 
