@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from gradientmail_core import DiLoCo, Hosts
 from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
-from gradientmail_lightning.yaml_keys import accept_bare_on
 
 if TYPE_CHECKING or find_spec("lightning") is not None:
     from gradientmail_lightning.lightning_pytorch import (
@@ -34,8 +33,6 @@ else:
         GradientMailModelParallelStrategy,
         GradientMailStrategy,
     )
-
-accept_bare_on()
 
 __all__ = [
     "DiLoCo",

@@ -48,7 +48,7 @@ def test_same_command_starts_again_but_another_config_is_protected(pl, tmp_path:
     assert (tmp_path / "config.yaml").read_text() == saved
 
 
-@pytest.mark.parametrize("on", ["on: gpu-2", '"on": [gpu-2]', "on: {names: gpu-2, exclude: []}"])
+@pytest.mark.parametrize("on", ['"on": gpu-2', '"on": [gpu-2]', '"on": {names: gpu-2, exclude: []}'])
 def test_yaml_names_the_hosts(pl, on, tmp_path: Path, monkeypatch):
     monkeypatch.setenv("_GRADIENTMAIL_RUN", "")  # so that no script is needed
     monkeypatch.setenv("GRADIENTMAIL_MAILBOX", str(tmp_path / "run"))
@@ -58,6 +58,15 @@ def test_yaml_names_the_hosts(pl, on, tmp_path: Path, monkeypatch):
     cli = command_line(pl, f"--config={tmp_path / 'config.yaml'}", run=False)
     assert cli.trainer.strategy.run_connection.hosts.hosts == Hosts("gpu-2") and cli.trainer.strategy.split_work
     assert "gpu-2" in cli.parser.dump(cli.config)
+
+
+def test_bare_on_in_yaml_is_an_error(pl, tmp_path: Path, capsys):
+    """YAML reads the word as true. That must not train without the hosts."""
+    strategy = f"{{class_path: {NAMESPACES[pl.name]}.GradientMailStrategy, init_args: {{on: gpu-2}}}}"
+    (tmp_path / "config.yaml").write_text(f"trainer: {{strategy: {strategy}}}")
+    with pytest.raises(SystemExit) as ended:
+        command_line(pl, f"--config={tmp_path / 'config.yaml'}", run=False)
+    assert ended.value.code == 2 and "True" in capsys.readouterr().err.rpartition("error:")[2]
 
 
 def test_strategy_class_with_arguments(pl, tmp_path: Path):
