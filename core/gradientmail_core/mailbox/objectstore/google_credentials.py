@@ -25,18 +25,19 @@ def find_token_provider() -> "GCSCredentialProvider | None":
     if kind in OBSTORE_KINDS:
         return None
     try:
-        import google.auth
+        import google.auth.transport.requests
         from obstore.auth.google import GoogleCredentialProvider
-
-        return GoogleCredentialProvider(google.auth.default(scopes=[_SCOPE])[0])
     except ImportError:
         raise ConfigurationError(
             f"Google's credentials of the type {kind!r} need google-auth.", "Run: pip install 'google-auth[requests]'"
         ) from None
+    try:
+        credentials, _ = google.auth.default(scopes=[_SCOPE])
     except google.auth.exceptions.GoogleAuthError as error:  # its text may quote a token
         raise ConfigurationError(
             f"Google's credentials of the type {kind!r} don't work ({type(error).__name__}).", f"Check {VARIABLE}."
         ) from None
+    return GoogleCredentialProvider(credentials)
 
 
 def read_credentials_kind() -> str | None:

@@ -6,8 +6,8 @@ import pytest
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.objectstore.google_credentials import VARIABLE, read_credentials_kind
-from gradientmail_core.mailbox.objectstore.obstore import ObstoreTransport, open_google_store
 from tests.core.mailbox.objectstore.scripted import Reply, scripted
+from tests.core.mailbox.providers import write_google_account
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def file(tmp_path, monkeypatch):
 @pytest.mark.parametrize("kind", ["external_account", "impersonated_service_account"])
 def test_other_credentials_need_google_auth(kind, file, monkeypatch):
     file.write_text(json.dumps({"type": kind}))
-    monkeypatch.setitem(sys.modules, "google.auth", None)
+    monkeypatch.setitem(sys.modules, "obstore.auth.google", None)
     with pytest.raises(ConfigurationError, match=f"'{kind}' need google-auth. Run: pip install"):
         open_mailbox("gs://bucket/run")
 
@@ -36,10 +36,10 @@ async def test_federated_identity_signs_the_requests(file, tmp_path, monkeypatch
         login = {"type": "external_account", "audience": "pool", "subject_token_type": "jwt"}
         login |= {"token_url": f"{endpoint.url}/token", "credential_source": {"file": str(tmp_path / "identity")}}
         file.write_text(json.dumps(login))
-        monkeypatch.setenv("GOOGLE_BASE_URL", endpoint.url)
-        store = open_google_store("bucket")
-        assert store.config["base_url"] == endpoint.url
-        await ObstoreTransport(store).put("a", b"x")
+        open_mailbox("gs://bucket/run")  # obstore would refuse this file
+        # Only the file of a service account can name another endpoint.
+        monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT", str(write_google_account(tmp_path / "account", endpoint.url)))
+        await open_mailbox("gs://bucket/run").put("a", b"x")
     assert endpoint.requests[-1].headers["authorization"] == "Bearer exchanged"
 
 
