@@ -9,6 +9,7 @@ for which several stores ignore the condition. Large bodies are sent in parallel
 import asyncio
 import io
 from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import TypeVar
 
 import aiohttp
@@ -50,7 +51,7 @@ RECEIVE_BUFFER_BYTES = 1 << 20
 class S3fsTransport:
     """Sends a mailbox's requests to one S3 bucket, through the client of s3fs.
 
-    It belongs to the event loop of its first request.
+    Its connections belong to one event loop, so a request on another loop opens new ones.
     """
 
     def __init__(self, location: S3Location, credentials: CredentialSource) -> None:
@@ -63,7 +64,8 @@ class S3fsTransport:
         # "Expect: 100-continue" costs a round trip, and SeaweedFS stores an empty object if the client goes away
         # before it sends the body.
         session.unregister("before-call.s3", add_expect_header)
-        self._files = s3fs.S3FileSystem(
+        self._open_files = partial(
+            s3fs.S3FileSystem,
             asynchronous=True,
             skip_instance_cache=True,
             use_listings_cache=False,
@@ -73,6 +75,7 @@ class S3fsTransport:
             config_kwargs=make_client_config(location)
             | {"max_pool_connections": location.max_concurrency * CONCURRENT_PARTS},
         )
+        self._files: Untyped = None
 
     async def get(self, path: str, limit: int | None) -> bytes:
         """Download an object, in parallel ranges if it is large. Raises :class:`PayloadTooLarge` above ``limit``."""
@@ -129,7 +132,9 @@ class S3fsTransport:
 
     async def _request(self, operation: str, **arguments: object) -> S3Response:
         """Call the S3 client's method ``operation``, such as ``get_object``, and return the parsed response."""
-        self._loop = asyncio.get_running_loop()
+        if self._loop is not (loop := asyncio.get_running_loop()):
+            self._loop = loop
+            self._files = self._open_files()
         client = await self._files.set_session()
         response: S3Response = await getattr(client, operation)(**arguments)
         return response

@@ -143,3 +143,13 @@ async def test_throttled_requests_wait_as_long_as_the_store_asks() -> None:
             assert raised.value.seconds == 3600
         await mailbox.close()
     assert [one.method for one in endpoint.requests] == ["GET", "DELETE", "PUT"]
+
+
+def test_mailbox_serves_one_event_loop_after_another() -> None:
+    with scripted(in_turn(Reply(body=b"body"))) as endpoint, asyncio.Runner() as first, asyncio.Runner() as second:
+        mailbox = endpoint.mailbox()
+        assert first.run(mailbox.get("a")) == b"body"
+        first.run(mailbox._transport.close())  # only avoids aiohttp's warning
+        first.close()
+        assert second.run(mailbox.get("a")) == b"body"
+        second.run(mailbox.close())
