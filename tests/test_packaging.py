@@ -104,13 +104,15 @@ def test_every_imported_package_is_declared() -> None:
         PROJECT["dependencies"],
         *(each for name, each in PROJECT["optional-dependencies"].items() if name != "dev"),
     )
-    declared = {Requirement(text).name.replace("-", "_") for each in lists for text in each}
+    modules = {"google-auth": "google", "python-dotenv": "dotenv"}
+    packages = {Requirement(text).name for each in lists for text in each}
+    declared = {modules.get(name, name.replace("-", "_")) for name in packages}
     text = "\n".join(path.read_text("utf-8") for folder in LIBRARY for path in (ROOT / folder).rglob("*.py"))
     imported = {
         "".join(names) for names in re.findall(r"(?m)^ *(?:from (\w+)\S* import |import (\w+)\S*(?: as \w+)?$)", text)
     }
     foreign = {name for name in imported - sys.stdlib_module_names if not name.startswith("gradientmail_")}
-    optional = {"axolotl", "deepspeed", "pydantic", "pytorch_lightning"}
+    optional = {"axolotl", "deepspeed", "fsspec", "pydantic", "pytorch_lightning"}  # fsspec comes with datasets
     assert foreign - declared == optional, "only programs that import these use them"
 
 
