@@ -5,6 +5,7 @@ the process is killed. They are mapped into memory, because reading them into bu
 """
 
 import logging
+import mmap
 import tempfile
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
@@ -14,7 +15,7 @@ import numpy as np
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.codec_base import Uint8Array
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
-from gradientmail_core.utils.mapped_files import MappedFile
+from gradientmail_core.utils.large_arrays import map_open_file
 
 logger = logging.getLogger("gradientmail")
 
@@ -62,10 +63,10 @@ class Spool:
             )
 
 
-def _write_mapped_file(parts: Sequence[Uint8Array]) -> MappedFile:
+def _write_mapped_file(parts: Sequence[Uint8Array]) -> mmap.mmap:
     """Write the byte arrays one after the other to a nameless temporary file, and return it mapped into memory."""
     with tempfile.TemporaryFile(prefix="gradientmail-") as file:
         for part in parts:
             file.write(part.data)
         file.flush()
-        return MappedFile(file.fileno(), file.tell())
+        return map_open_file(file.fileno(), file.tell())

@@ -82,7 +82,6 @@ from gradientmail_core.tensors.schema import FragmentLayout, Schema
 from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.arithmetic import ceil_div
 from gradientmail_core.utils.clock import DeadlineExceeded
-from gradientmail_core.utils.mapped_files import surviving
 from gradientmail_core.utils.polling import PAID, PAUSED
 
 
@@ -197,7 +196,7 @@ class Node(NodeBase[Learner]):
             needed_parts = held_parts
             if held_parts and self.run_view.hinted_rounds:
                 needed_parts = await find_needed_parts(self._host.mailbox, run.manifest, held_parts)
-            self._base = BaseUploader(self._host, run, self.run_view.nodes, needed_parts, self._note_lost_base)
+            self._base = BaseUploader(self._host, run, self.run_view.nodes, needed_parts)
             self._base_upload_task = self._start_task(self._base.upload())
             commits = await JoiningCommitLoader(
                 run, self.run_view, self._heartbeats.list_nodes, own_parameters, held_parts
@@ -295,7 +294,6 @@ class Node(NodeBase[Learner]):
             on_delivery=wake,
             on_tokens_accounted=self._host.emit,
             count_live_learners=lambda: self.live_learners,
-            request_restore=lambda fragment: loop.call_soon(lambda: self.request_restore(fragment)),
             can_postpone=self.can_postpone,
             resumed_state=resumed.state,
             kept_fragments=resumed.kept_fragments,
@@ -427,15 +425,6 @@ class Node(NodeBase[Learner]):
     def can_postpone(self, fragment: int, steps: int) -> bool:
         """On the training thread, return whether a due fragment with this many unpublished ``steps`` may wait."""
         return self.lone.can_postpone(fragment, steps)
-
-    def request_restore(self, fragment: int) -> None:
-        """Start a task that gives the learner a fragment's committed parameters again, after a disk has failed."""
-        self._start_task(self.fragments[fragment].restore_parameters())
-
-    async def restore_parameters(self) -> None:
-        """Give the learner the committed parameters of all fragments again, after a disk has failed."""
-        for fragment in self.fragments:
-            await fragment.restore_parameters()
 
     async def state_dict(self) -> dict[str, object]:
         """Return the node's counters and error feedback for a checkpoint, as plain JSON.
@@ -697,7 +686,8 @@ class Node(NodeBase[Learner]):
             finished_at=self._finished_at,
         )
         await final.catch_up(patience)
-        await self._replace_lost_base(patience)
+        if self._base is not None and self._base.parts_left:
+            self._host.emit(InitialModelIncomplete(is_leaving=True))
         await asyncio.gather(*(self._run_at_most(patience, fragment.write_hint()) for fragment in self.fragments))
         await self._heartbeats.send("x")  # has left
         if not self._leaving.is_hurried and not self._has_finished_job:
@@ -723,36 +713,6 @@ class Node(NodeBase[Learner]):
             return
         self._host.emit(NodeWaiting("uploading the rest of the initial model, so that the run can be exported"))
         await self._run_at_most(patience if self._leaving.is_hurried else math.inf, asyncio.wait([upload]))
-
-    def _note_lost_base(self, fragment_index: int) -> None:
-        """Make a fragment's next commit store all parameters, because a disk failure has lost its initial ones.
-
-        This also warns, unless a fragment is waiting for such a commit already.
-        """
-        if not any(fragment.state.needs_full_version for fragment in self.fragments):
-            self._host.emit(InitialModelIncomplete(is_leaving=False))
-        if self.fragments:
-            self.fragments[fragment_index].state.needs_full_version = True
-
-    async def _replace_lost_base(self, patience: float) -> None:
-        """Commit all parameters of the fragments that still depend on lost initial parameters.
-
-        Warns if the run can't be exported afterwards. Only a node in a hurry gives up after ``patience`` seconds.
-        """
-        base_uploader = self._base
-        assert base_uploader is not None, "join comes first"
-
-        async def replace_all() -> bool:
-            lost_fragments = await base_uploader.find_lost_fragments()
-            return all([await self.fragments[number].replace_initial_parameters() for number in lost_fragments])
-
-        with contextlib.suppress(DeadlineExceeded), surviving():
-            is_replaced = await self._host.clock.within(
-                patience if self._leaving.is_hurried else math.inf, replace_all()
-            )
-            if is_replaced and not base_uploader.parts_left:
-                return
-        self._host.emit(InitialModelIncomplete(is_leaving=True))
 
     @property
     def progress(self) -> int:

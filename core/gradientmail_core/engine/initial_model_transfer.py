@@ -5,7 +5,7 @@ groups of tensors. A joining node downloads the parts in which it differs. All n
 background, each its share, and first the parts that a joining node waits for.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -32,7 +32,6 @@ from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.clock import Clock
-from gradientmail_core.utils.mapped_files import count_faults, surviving
 from gradientmail_core.utils.polling import PAID
 
 BACKGROUND_PARAMETERS: Final = 2**20
@@ -107,11 +106,7 @@ async def store_initial_parameters(
 
     small_groups, _ = base_parts.divide_base(layouts)
     first_parts = [held_part for held_part in held if held_part.part.pieces == small_groups[held_part.layout.fragment]]
-    if not all(await transfer_each(first_parts, partial(_upload_part, host, compression))):
-        raise DiskFailed(
-            "The disk for temporary files has failed, with the initial model.",
-            "Start the node again, with TMPDIR on another disk.",
-        )
+    await transfer_each(first_parts, partial(_upload_part, host, compression))
     base = tuple(tuple(held_part.part for held_part in held if held_part.layout is layout) for layout in layouts)
     digests = [digest(canonical_json(parts)) for parts in base]
     sections = (
@@ -204,31 +199,26 @@ def _describe_parts(
     return [described[index] for index in range(len(wanted))]
 
 
-async def _upload_part(host: Host, compression: Compression | None, held: HeldPart) -> bool:
-    """Encode and upload a part of the initial parameters. Return False if a failed disk has lost its values."""
-    codec = get_codec(held.part.codec)
-    key = base_key(held.part.sha256)
+async def _upload_part(host: Host, compression: Compression | None, held: HeldPart) -> None:
+    """Encode and upload a part of the initial parameters.
 
-    def encode() -> Body | None:
-        """Return the bytes to upload; None if the values can't be read, or no longer match their digest."""
-        if not large_arrays.is_readable(held.values):
-            return None
+    Raises:
+        DiskFailed: The values don't have their digest any more. No node would replace a wrong part in the store.
+    """
+    codec = get_codec(held.part.codec)
+
+    def encode() -> Body:
         values = base_parts.gather_part(held.layout, held.values, held.part)
         body, sha256 = encode_section("parameters", base_parts.make_part_layout(held.layout, held.part), codec, values)
-        return host.uploader.compress_body(body, codec, compression) if sha256 == held.part.sha256 else None
+        if sha256 != held.part.sha256:
+            raise DiskFailed(
+                "The disk for temporary files has failed, with the initial model.",
+                "Start the node again, with TMPDIR on another disk.",
+            )
+        return host.uploader.compress_body(body, codec, compression)
 
-    # Large arrays may be mapped from temporary files. If any such file is lost meanwhile, start again.
-    while True:
-        faults = count_faults()
-        body = await host.clock.compute(encode)
-        if count_faults() != faults:
-            continue
-        if body is None:
-            return False
-        await host.uploader.upload(host.mailbox, host.clock, key, body)
-        if count_faults() == faults:
-            return True
-        await host.mailbox.delete(key)  # it may consist of zeros, and no node would replace it
+    body = await host.clock.compute(encode)
+    await host.uploader.upload(host.mailbox, host.clock, base_key(held.part.sha256), body)
 
 
 class BaseUploader:
@@ -240,16 +230,12 @@ class BaseUploader:
     Args:
         nodes: The run's nodes, which divide the uploads among them.
         held: The parts that this node has.
-        on_lost: Called once with the number of each fragment of which a failed disk has destroyed a part.
     """
 
-    def __init__(
-        self, host: Host, run: Run, nodes: Membership, held: Sequence[HeldPart], on_lost: Callable[[int], None]
-    ) -> None:
+    def __init__(self, host: Host, run: Run, nodes: Membership, held: Sequence[HeldPart]) -> None:
         self._host = host
         self._run = run
         self._nodes = nodes
-        self._on_lost = on_lost
         # All nodes number the parts alike, whichever they hold. Small ones come last, where two may upload the same.
         sizes = {
             part.sha256: base_parts.make_part_layout(run.layouts[fragment], part).size
@@ -259,46 +245,23 @@ class BaseUploader:
         by_digest = {held_part.part.sha256: held_part for held_part in held}
         order = sorted(sizes, key=lambda sha256: -sizes[sha256])
         self._missing = {number: by_digest[sha256] for number, sha256 in enumerate(order) if sha256 in by_digest}
-        self._lost: set[str] = set()
 
     @property
     def parts_left(self) -> int:
-        """The number of this node's parts that may still have to be uploaded. Parts lost with a disk don't count."""
+        """The number of this node's parts that may still have to be uploaded."""
         return len(self._missing)
 
     async def upload(self) -> None:
-        """Upload parts until the store has all that this node holds, except those lost with a disk."""
-        with surviving():
-            while self._missing:
-                listed = await self._list_stored_keys()
-                self._missing = {
-                    number: held for number, held in self._missing.items() if base_key(held.part.sha256) not in listed
-                }
-                if self._missing:
-                    number = self._choose_part(listed)
-                    if not await _upload_part(self._host, self._run.settings.compression, self._missing[number]):
-                        self._record_loss(base_key(self._missing[number].part.sha256))
-                    del self._missing[number]
-
-    async def find_lost_fragments(self) -> list[int]:
-        """Return the fragments with an initial part that this node has lost, and that no other node has uploaded."""
-        return self._find_fragments(self._lost - await self._list_stored_keys()) if self._lost else []
-
-    def _record_loss(self, key: str) -> None:
-        """Record that the part with this key is lost, and call ``on_lost`` if it is its fragment's first."""
-        reported = self._find_fragments(self._lost)
-        self._lost.add(key)
-        for fragment in self._find_fragments(self._lost):
-            if fragment not in reported:
-                self._on_lost(fragment)
-
-    def _find_fragments(self, keys: set[str]) -> list[int]:
-        """Return the numbers of the fragments that contain a part with one of these keys."""
-        return [
-            fragment
-            for fragment, parts in enumerate(self._run.manifest.base)
-            if keys & {base_key(part.sha256) for part in parts}
-        ]
+        """Upload parts until the store has all that this node holds."""
+        while self._missing:
+            listed = await self._list_stored_keys()
+            self._missing = {
+                number: held for number, held in self._missing.items() if base_key(held.part.sha256) not in listed
+            }
+            if self._missing:
+                number = self._choose_part(listed)
+                await _upload_part(self._host, self._run.settings.compression, self._missing[number])
+                del self._missing[number]
 
     async def _list_stored_keys(self) -> set[str]:
         """Return the keys of the initial parts in the store, and of the requests for missing parts."""

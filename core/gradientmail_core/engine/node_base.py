@@ -210,9 +210,6 @@ class NodeBase(ABC, Generic[L]):
 
     # -- training ------------------------------------------------------------------------------------------
 
-    async def restore_parameters(self) -> None:
-        """Give the learner the merged parameters again, after a failed disk has destroyed its copy of some."""
-
     def pause_training(self) -> None:
         """Announce in a heartbeat that this node pauses its training, so that no merge round waits for it."""
         self._start_task(self._heartbeats.send("e"))

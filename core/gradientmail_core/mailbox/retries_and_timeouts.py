@@ -11,6 +11,7 @@ Other errors pass through. A repeated create may report this node's own object a
 
 import asyncio
 import itertools
+import mmap
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext, suppress
@@ -32,7 +33,6 @@ from gradientmail_core.mailbox.base import (
     SupportsFullListing,
 )
 from gradientmail_core.utils.clock import Clock, DeadlineExceeded, consume_exception
-from gradientmail_core.utils.mapped_files import touch_pages
 
 T = TypeVar("T")
 
@@ -210,7 +210,9 @@ class RetryingMailbox(MailboxWrapper):
             try:
                 await self._inner.put(key, body)
             except MailboxUnavailable:
-                touch_pages(body)  # if the body is mapped from a disk that has failed, every retry would fail too
+                # If the body is mapped from a disk that has failed, the system call would fail forever. Reading a
+                # byte of each page ends the process instead.
+                bytes(memoryview(body)[:: mmap.PAGESIZE])
                 raise
 
         await self._write("put", key, body, put_once)

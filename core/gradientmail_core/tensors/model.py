@@ -69,7 +69,6 @@ def backup_parameters(model: Model, layouts: Sequence[FragmentLayout]) -> Callab
 
     def write_back() -> None:
         for layout, copy in zip(layouts, copies, strict=True):
-            with large_arrays.raising_on_disk_failure(copy):
-                model.write(layout, copy)
+            model.write(layout, copy)
 
     return write_back

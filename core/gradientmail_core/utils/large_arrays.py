@@ -8,8 +8,7 @@ another program needs it, the system writes them to disk.
 The files have no name, so they are deleted with the process, however it ends. Their space is reserved beforehand, so a
 disk that becomes full does no harm. Without a suitable disk, arrays are in ordinary memory.
 
-If a disk fails, what was written to it is lost, see ``mapped_files.py``. So :func:`is_readable` is
-asked before arrays are read that were idle for long, and memory is tried before an array gets it.
+If a disk fails, the system ends the process that needs what was written to it, and other nodes take over.
 
 Memory that is no longer used is kept a while for the next arrays, because the system supplies new memory as zeroed
 pages, which can take longer than merging. It is reused only when nothing refers to it any more: not the array itself,
@@ -17,6 +16,7 @@ not a view of it, and not a framework's tensor that shares its data.
 """
 
 import asyncio
+import ctypes
 import errno
 import functools
 import logging
@@ -25,26 +25,16 @@ import os
 import shutil
 import sys
 import tempfile
+import weakref
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradientmail_core.errors import DiskFailed
 from gradientmail_core.utils.arithmetic import ceil_div
-from gradientmail_core.utils.mapped_files import (
-    MADV_HUGEPAGE,
-    MADV_POPULATE_READ,
-    MADV_POPULATE_WRITE,
-    MappedFile,
-    count_faults,
-    count_files,
-    surviving,
-)
 
 S = TypeVar("S", bound=np.generic)
 Memory: TypeAlias = NDArray[np.uint8]
@@ -71,9 +61,12 @@ MIN_REPORTED_BYTES = 2**27
 MAX_FILES = 512
 """The most files that are mapped at once. Programs may usually open 1024 files."""
 
-FAILED_DISK = "the disk has failed"
 DISK_FILE_SYSTEMS = frozenset({"ext4", "xfs", "overlay"})
 """File systems on which reserved space can always be written."""
+
+# Constants of Linux. Python doesn't have all of these names.
+MADV_HUGEPAGE = 14
+MADV_POPULATE_WRITE = 23
 
 logger = logging.getLogger("gradientmail")
 
@@ -179,6 +172,7 @@ def _round_up_size(needed: int) -> int:
 
 
 _checkpoint_bytes = 0
+_mapped_files: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 
 
 def leave_room_for_checkpoints(parameters: int) -> None:
@@ -199,7 +193,7 @@ def _allocate(size: int) -> Memory:
     directory = find_disk_directory()
     if directory is None and sys.platform == "linux" and size >= MIN_REPORTED_BYTES:
         _warn_of_disk(tempfile.gettempdir(), "it isn't on a local disk with ext4 or XFS")
-    if directory is None or count_files() >= MAX_FILES:
+    if directory is None or len(_mapped_files) >= MAX_FILES:
         return np.empty(size, np.uint8)
     try:
         return _map_file(directory, size)
@@ -214,8 +208,6 @@ def _map_file(directory: str, size: int) -> Memory:
     Raises:
         OSError: The disk has failed, or would have too little space left for others and for checkpoints.
     """
-    if count_faults():
-        raise OSError(errno.EIO, FAILED_DISK)
     free = shutil.disk_usage(directory).free
     if free < size + MIN_FREE_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -225,13 +217,20 @@ def _map_file(directory: str, size: int) -> Memory:
     with tempfile.TemporaryFile(prefix="gradientmail-", dir=directory) as file:
         # Writing to a mapped page for which the disk has no space would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)
-        memory = np.frombuffer(MappedFile(file.fileno(), size), np.uint8)
+        memory = np.frombuffer(map_open_file(file.fileno(), size), np.uint8)
 
     # Once the system has written a page to disk, the next change to it is slow. Large pages make that ten times faster.
     _advise(memory, MADV_HUGEPAGE)
     if not _advise(memory, MADV_POPULATE_WRITE):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
     return memory
+
+
+def map_open_file(descriptor: int, size: int) -> mmap.mmap:
+    """Map the first ``size`` bytes of a file into memory. It counts towards :data:`MAX_FILES` until it is freed."""
+    mapped = mmap.mmap(descriptor, size)
+    _mapped_files.add(mapped)
+    return mapped
 
 
 @functools.cache
@@ -245,62 +244,25 @@ def find_disk_directory() -> str | None:
     return None
 
 
-def is_readable(array: NDArray[Any]) -> bool:
-    """Return False if the array's memory was written to a disk that has failed. Reads it back if the disk works."""
-    return _advise(array, MADV_POPULATE_READ)
+def _advise(memory: Memory, advice: int) -> bool:
+    """Call ``madvise`` on ``memory`` if it is a mapped file. Return False if the disk can't supply its pages."""
+    if not is_in_file(memory):
+        return True
+    # Python's own madvise keeps the interpreter lock, so a slow disk would stop all threads.
+    result = _load_libc().madvise(ctypes.c_void_p(memory.ctypes.data), ctypes.c_size_t(memory.nbytes), advice)
+    return result == 0 or ctypes.get_errno() != errno.EFAULT  # Linux before 5.14 doesn't know all requests
 
 
-@contextmanager
-def raising_on_disk_failure(*inputs: NDArray[Any]) -> Iterator[None]:
-    """Raise :class:`DiskFailed` if a failed disk has lost the ``inputs``, or loses any array inside this context.
-
-    The inputs are checked on entry, and other losses at the end. Use this for work that can't be repeated, such as
-    changing the model.
-    """
-    faults = count_faults()
-    require_readable(*inputs)
-    with surviving():
-        yield
-    if count_faults() != faults:
-        raise _make_disk_error()
-
-
-def require_readable(*arrays: NDArray[Any]) -> None:
-    """Raise :class:`DiskFailed` if any of the arrays is stored in a file on a disk that has failed."""
-    if not all(map(is_readable, arrays)):
-        raise _make_disk_error()
-
-
-def _make_disk_error() -> DiskFailed:
-    """Return the error which says that the disk for temporary files has lost parameters of the model."""
-    return DiskFailed(
-        "The disk for temporary files has failed, with parameters that the model needs.",
-        "Start the node again, with TMPDIR on another disk. It continues from the last merge.",
-    )
+@functools.cache
+def _load_libc() -> ctypes.CDLL:
+    """Return the C library of this process, for calls through ``ctypes`` that keep ``errno``."""
+    return ctypes.CDLL(None, use_errno=True)
 
 
 def is_in_file(array: NDArray[Any]) -> bool:
-    """Return whether the array's memory is a mapped temporary file, so that using it may have to wait for a disk."""
-    return _find_file(array) is not None
-
-
-def _advise(array: NDArray[Any], advice: int) -> bool:
-    """Call ``madvise`` on the mapped file that holds ``array``, if there is one.
-
-    Returns:
-        False, with a warning, if the file's disk has failed.
-    """
-    file = _find_file(array)
-    if file is None or file.advise(advice):
-        return True
-    _warn_of_disk(find_disk_directory(), FAILED_DISK)
-    return False
-
-
-def _find_file(array: NDArray[Any]) -> MappedFile | None:
-    """Return the mapped file that holds the data of ``array``, following views; None for ordinary memory."""
+    """Return whether the memory of an array, or of the array that it is a view of, is a mapped temporary file."""
     owner: object = array
-    while owner is not None and not isinstance(owner, MappedFile):
+    while owner is not None and not isinstance(owner, mmap.mmap):
         match owner:
             case _PooledMemory():
                 owner = owner.memory
@@ -308,7 +270,7 @@ def _find_file(array: NDArray[Any]) -> MappedFile | None:
                 owner = owner.obj
             case _:
                 owner = getattr(owner, "base", None)
-    return owner
+    return owner in _mapped_files
 
 
 def _find_file_system(directory: str) -> str:

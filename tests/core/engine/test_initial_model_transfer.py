@@ -6,12 +6,11 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.engine import initial_model_transfer
+from gradientmail_core.errors import DiskFailed
 from gradientmail_core.events import CommitSkipped, InitialModelIncomplete, RunCreated
-from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.tools.sim.node import wait_until_done
 from gradientmail_core.tools.sim.stored_run import read_commit_log
 from gradientmail_core.tools.sim.virtual_time import run_virtually
-from gradientmail_core.utils import mapped_files
 from tests.core.diloco.large_runs import PARAMETERS, STEP_SECONDS, LargeRun, list_events
 
 
@@ -100,77 +99,29 @@ def list_warnings(node):
     return [event.is_leaving for event in list_events(node, InitialModelIncomplete)]
 
 
-@pytest.mark.sweep
-@pytest.mark.parametrize("settings", [{}, {"commit_codec": "INT8", "sync_every": 8}])
-@pytest.mark.parametrize(("steps", "has_stopped"), [(40, False), (2, True)])
-@pytest.mark.parametrize("is_job", [False, True])
-def test_lost_initial_model_is_replaced_by_the_merged_one(settings, steps, has_stopped, is_job):
+def test_spoiled_initial_model_ends_its_node_and_another_one_takes_over():
     async def main(loop):
-        run = LargeRun(loop, **settings)
-        node = run.start("a", steps, job=Job(steps) if is_job else None)
+        run = LargeRun(loop)
+        node = run.start("a")
         await asyncio.sleep(3.0)
-        while has_stopped and (node.learner.outstanding or not node.engine.run_view.leaving):
-            await asyncio.sleep(0.1)
         lose_initial_model(node)
-        await wait_until_done([node])
-        assert await run.exports(node) and list_warnings(node) == [False]
-        assert any(record.is_void for record in await read_commit_log(run.shared)) == has_stopped
-        other = run.start("b", 20, differs=range(64), job=Job(steps + 20) if is_job else None)
+        while node.engine.failure is None:
+            await asyncio.sleep(0.1)
+        assert isinstance(node.engine.failure, DiskFailed)
+        await node.kill()
+        other = run.start("b")
         await wait_until_done([other])
         assert await run.exports(other) and not list_events(other, CommitSkipped)
 
     run_virtually(main)
 
 
-@pytest.mark.sweep
-@pytest.mark.parametrize("losers", ["a", "ab"])
-@pytest.mark.parametrize("steps", [2, 40])
-def test_nodes_end_on_the_exported_model_although_disks_fail(losers, steps):
-    async def main(loop):
-        run = LargeRun(loop)
-        nodes = {name: run.start(name, min_nodes=2, job=Job(steps)) for name in "ab"}
-        await asyncio.sleep(6.0)
-        for name in losers:
-            lose_initial_model(nodes[name])
-        await wait_until_done(list(nodes.values()))
-        assert await run.exports(*nodes.values())
-
-    run_virtually(main)
-
-
-def test_part_that_a_disk_spoils_on_its_way_is_uploaded_again(monkeypatch):
-    monkeypatch.setattr(mapped_files, "_lost", [])
-
-    async def main(loop):
-        run = LargeRun(loop)
-        node = run.start("a", steps=2)
-        await asyncio.sleep(3.0)
-        put = node.mailbox.put
-
-        async def put_zeros(key, body):
-            if key.startswith("base/") and not mapped_files.count_faults():
-                mapped_files._lost.append(key)
-                body = bytes(body)[:-64] + bytes(64)
-            await put(key, body)
-
-        monkeypatch.setattr(node.mailbox, "put", put_zeros)
-        await wait_until_done([node])
-        assert mapped_files.count_faults() and await run.exports(node) and not list_warnings(node)
-
-    run_virtually(main)
-
-
-@pytest.mark.parametrize("is_lost", [False, True])
-def test_node_without_time_for_the_upload_says_how_to_complete_it(is_lost):
+def test_node_without_time_for_the_upload_says_how_to_complete_it():
     async def main(loop):
         run = LargeRun(loop)
         node = run.start("a")
         await asyncio.sleep(2.0)
         node.notice_preemption(4.0)
-        while is_lost and not node.engine.run_view.leaving:
-            await asyncio.sleep(0.1)
-        if is_lost:
-            lose_initial_model(node)
         await wait_until_done([node])
         assert "start the training script once more" in str(list_events(node, InitialModelIncomplete)[-1])
         assert list_warnings(node)[-1]

@@ -4,6 +4,7 @@ import errno
 import gc
 import os
 import platform
+import signal
 import subprocess
 import sys
 import threading
@@ -13,9 +14,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gradientmail_core import DiLoCo
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.utils import large_arrays, mapped_files
+from gradientmail_core.tools.sim.node import wait_until_done
+from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.large_arrays import MIN_LARGE_BYTES, ArrayPool
+from tests.core.engine.parts import Place
 
 SIZE = MIN_LARGE_BYTES // 4
 
@@ -220,12 +225,11 @@ def test_memory_on_failed_disk_is_not_reused(disk: Path) -> None:
     pool.empty(SIZE, np.float32)
     (file,) = [link for link in Path("/proc/self/fd").iterdir() if link.resolve().is_relative_to(disk)]
     os.truncate(file, 0)  # using the mapped file would now kill the process
-    is_readable = large_arrays.is_readable(pool.empty(SIZE, np.float32))
-    assert is_readable
+    pool.empty(SIZE, np.float32).fill(1.0)
 
 
 def test_open_files_are_limited(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_arrays, "MAX_FILES", mapped_files.count_files() + 2)
+    monkeypatch.setattr(large_arrays, "MAX_FILES", len(large_arrays._mapped_files) + 2)
     pool = ArrayPool(max_arrays=0)
     before = len(os.listdir("/proc/self/fd"))
     arrays = [pool.empty(SIZE, np.float32) for _ in range(4)]
@@ -251,3 +255,32 @@ def test_only_local_disks_are_used(tmp_path: Path) -> None:
     assert large_arrays._find_file_system("/proc") == "proc"
     assert large_arrays._find_file_system("/proc/self/fd") == "proc"
     assert large_arrays._find_file_system(str(tmp_path / "missing")) != ""
+
+
+def test_failed_disk_ends_a_process_that_would_retry_an_upload_forever(disk: Path, tmp_path: Path) -> None:
+    program = """
+import asyncio, mmap, random
+from gradientmail_core import DirectoryMailbox
+from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox
+from gradientmail_core.utils.clock import SystemClock
+file = open("file", "w+b")
+file.truncate(100)
+body = memoryview(mmap.mmap(file.fileno(), 100))
+file.truncate(0)
+asyncio.run(RetryingMailbox(DirectoryMailbox("run"), SystemClock(), random.Random(0)).put("payload", body))
+"""
+    ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60, check=False)
+    assert ended.returncode == -signal.SIGBUS
+
+
+async def test_job_keeps_further_snapshots_in_files(place: Place, disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gradientmail_core.algorithms.fragment_count.MAX_HELD_ELEMENTS", 1)
+    monkeypatch.setattr(large_arrays, "MIN_LARGE_BYTES", 1)
+    monkeypatch.setattr(large_arrays, "_shared_pool", ArrayPool())
+    in_files = []
+
+    def note(snapshot):
+        in_files.append(large_arrays.is_in_file(snapshot.values))
+
+    await wait_until_done([place.launch("a", settings=DiLoCo(fragments=4), job=Job(20), on_snapshot=note)])
+    assert in_files[:4] == [False, False, True, True]

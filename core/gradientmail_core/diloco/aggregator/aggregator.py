@@ -42,14 +42,13 @@ from gradientmail_core.engine.aggregator_election import choose_next_aggregator,
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.events import CommitRaceLost, RoundCommitted
 from gradientmail_core.protocol.commit_log import CommittedRound, commit_round, read_round
-from gradientmail_core.protocol.committed_payloads import get_section, put_section, store_participants
+from gradientmail_core.protocol.committed_payloads import get_section, store_participants
 from gradientmail_core.protocol.keys import parse_blob_round
 from gradientmail_core.protocol.records import RoundRecord, Section
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.utils.mapped_files import count_faults
 
 
 def without_repeats(collected: CollectedSnapshots, merged: StepSet) -> CollectedSnapshots:
@@ -111,24 +110,8 @@ class Aggregator:
     async def aggregate(self) -> RoundOutcome:
         """Wait for the open round's snapshots, merge them, and commit the result to the store.
 
-        Returns the round's commit, which is another node's if that was first. After a disk failure, this starts over.
+        Returns the round's commit, which is another node's if that was first.
         """
-        while (outcome := await self._try_to_aggregate()) is None:
-            # A disk has failed. Forget everything that it may have spoiled.
-            round = self._state.round
-            round.collected = CollectedSnapshots()
-            round.is_merging = False
-            if round.own_snapshot is not None:
-                round.own_snapshot = replace(round.own_snapshot, trained=None)
-        return outcome
-
-    async def _try_to_aggregate(self) -> RoundOutcome | None:
-        """Make one attempt to collect, merge and commit the open round, and return its commit.
-
-        Returns None if a failing disk may have spoiled what was collected or merged.
-        """
-        faults = count_faults()
-        await self._state.restore_lost_memory()
         collector = SnapshotCollector(self._state, self._prompter, self._poll_schedule)
         commit = await collector.collect()
         if commit is not None:
@@ -143,16 +126,12 @@ class Aggregator:
                     return RoundOutcome(other_commit, self._host.clock.now())
                 await collector.collect_late_snapshots()
             self._state.round.is_merging = True
-            return await self._merge_and_commit(collector, faults)
+            return await self._merge_and_commit(collector)
 
-    async def _merge_and_commit(self, collector: SnapshotCollector, faults: int) -> RoundOutcome | None:
+    async def _merge_and_commit(self, collector: SnapshotCollector) -> RoundOutcome:
         """Merge the collected snapshots, upload the result, and create the commit record.
 
-        Args:
-            faults: The number of disk failures when this attempt began.
-
-        Returns:
-            The round's commit, which is another node's if that was first. None if a disk has failed meanwhile.
+        Returns the round's commit, which is another node's if that was first.
         """
         clock = self._host.clock
         state = self._state
@@ -178,8 +157,6 @@ class Aggregator:
             full = state.needs_full_version or not await self.copies.make_room(result.change)
             written = await write_sections(self._host, self._run, latest, result, full=full)
             sections = self.copies.add_to(written)
-        if count_faults() != faults:
-            return None
 
         # Create the record, which decides the round.
         step_seconds = median_step_seconds(collected, latest.estimates)
@@ -230,38 +207,6 @@ class Aggregator:
             return RoundOutcome(commit, clock.now(), state.parameters, state.outer_state)
         return RoundOutcome(commit, clock.now(), result.parameters, result.outer_state, result.is_own_training)
 
-    async def commit_in_full(self) -> RoundOutcome:
-        """End the open round without a merge, by committing a full copy of the current parameters.
-
-        Returns the round's commit, which is another node's if that was first.
-        """
-        host = self._host
-        state = self._state
-        latest = state.latest
-        full = await state.repeat_after_faults(
-            lambda: put_section(
-                host.mailbox, host.clock, "parameters", latest.next_round, host.node, state.layout, state.parameters,
-                uploader=host.uploader, compression=state.settings.compression,
-            )
-        )  # fmt: skip
-        record = make_round_record(
-            host,
-            self._run,
-            latest,
-            collected=CollectedSnapshots(),
-            sections=(full, *(section for section in latest.sections if section.name in ("outer_state", "residual"))),
-            estimates=latest.estimates,
-            cosine=None,
-            newest_step=latest.newest_step,
-            expected_step=latest.newest_step,
-            aggregator=self._choose_next_aggregator(),
-            skipped_version=state.skipped_version,
-        )
-        commit = await commit_round(host.mailbox, host.clock, record)
-        if commit.record != record:
-            await self._delete_unused_payloads([full], commit.record)
-        return RoundOutcome(commit, host.clock.now())
-
     async def _find_replacing_commit(self) -> CommittedRound | None:
         """Read the latest commit's record again, and return the commit that has overwritten it; otherwise None.
 
@@ -281,7 +226,6 @@ class Aggregator:
         """
         if not collected.accepted:
             return None
-        await self._state.restore_lost_memory()
         outer_state = await self._load_outer_state()
         if isinstance(outer_state, CommittedRound):
             return outer_state

@@ -28,7 +28,6 @@ from gradientmail_core.protocol.copy_records import record_copy
 from gradientmail_core.protocol.keys import WantedCopyKey
 from gradientmail_core.protocol.records import Section
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
-from gradientmail_core.utils.mapped_files import count_faults, surviving
 
 JOINING_CHANGES = 0.25
 """The size of changes that a joining node accepts on top of a full copy, as a share of that copy.
@@ -103,18 +102,17 @@ class FullCopies:
     async def keep_uploading(self) -> None:
         """Upload a full copy whenever the newest one is too old, or a joining node asks for one, until cancelled."""
         self._state.run_view.on_wanted_copy[self._state.latest.fragment] = self._has_news.set
-        with surviving():
-            while True:
-                await self._has_news.wait()
-                self._has_news.clear()
-                if self._is_due():
-                    due_version = self._state.latest.version
-                    async with self._uploading, self._state.merges.copy_slot:
-                        if self._is_due():
-                            self._uploaded = await self._upload() or self._uploaded
-                            self._lead = self._sum_changes(due_version)
-                if self._is_asked():
-                    await self._answer_request()
+        while True:
+            await self._has_news.wait()
+            self._has_news.clear()
+            if self._is_due():
+                due_version = self._state.latest.version
+                async with self._uploading, self._state.merges.copy_slot:
+                    if self._is_due():
+                        self._uploaded = await self._upload()
+                        self._lead = self._sum_changes(due_version)
+            if self._is_asked():
+                await self._answer_request()
 
     def _is_asked(self) -> bool:
         """Return whether a joining node wants a copy, and this node is the one to make it."""
@@ -190,12 +188,10 @@ class FullCopies:
     async def _upload(self) -> tuple[Section, ...]:
         """Upload the latest commit's parameters, and the outer optimizer's state if it is in memory.
 
-        Returns their sections, or nothing if a failing disk may have spoiled them.
+        Returns their sections.
         """
         state = self._state
         host = state.host
-        faults = count_faults()
-        await state.restore_lost_memory()
         round = state.latest.round
         parameters = state.parameters
         outer_state = state.outer_state
@@ -207,7 +203,7 @@ class FullCopies:
         ]  # fmt: skip
         if outer_state is not None and outer_state.arrays:
             sections.append(await put_outer_state(host, state.run, round, outer_state.arrays))
-        return tuple(sections) if count_faults() == faults else ()
+        return tuple(sections)
 
 
 def measure_sections(sections: Sequence[Section]) -> float:

@@ -8,7 +8,6 @@ next snapshot.
 """
 
 import math
-from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -51,7 +50,6 @@ from gradientmail_core.tensors.model_formats import (
 )
 from gradientmail_core.tensors.schema import FragmentLayout
 from gradientmail_core.utils import large_arrays
-from gradientmail_core.utils.mapped_files import count_faults
 
 MAX_REBASES = 3  # older work has started from parameters that the run has long left
 INITIAL_ADAPTIVE_STATE = AdaptiveState()
@@ -187,18 +185,16 @@ class Aligner:
         self._snapshot = values
         self._anchor = values
         if isinstance(self._policy.alignment, Eager) and nodes > 1:  # a node alone gets back what it has trained
-            with large_arrays.raising_on_disk_failure(self.base):
-                self._guess_commit(values, version, nodes)
+            self._guess_commit(values, version, nodes)
 
     def pull_back(self, pullback: Pullback) -> bool:
         """Add a pullback (a correction that lasts until the next commit) to the model; return whether it was added.
 
-        It isn't added if no snapshot is remembered any more, or if a disk failure has lost its values.
+        It isn't added if no snapshot is remembered any more.
         """
-        if self._snapshot is None or not large_arrays.is_readable(pullback.values):
+        if self._snapshot is None:
             return False
-        with large_arrays.raising_on_disk_failure():
-            add_to_model(self._model, self._layout, pullback.values)
+        add_to_model(self._model, self._layout, pullback.values)
         self.pullback = pullback
         self.continues_snapshot = False
         return True
@@ -214,21 +210,17 @@ class Aligner:
         """Compute what :meth:`apply_commit` will probably add to the model. Any thread may call this.
 
         If the commit has ``merged`` this node's snapshot, the change overwrites that snapshot, which nothing else needs
-        then. Returns None if the commit can't be applied as a difference, or if a disk has failed.
+        then. Returns None if the commit can't be applied as a difference.
         """
-        faults = count_faults()
-        if not self.can_prepare or not large_arrays.is_readable(parameters):
+        if not self.can_prepare:
             return None
         change = self._compute_change(parameters, merged)
         pullback = self.pullback
-        if change is not None and pullback is not None and large_arrays.is_readable(pullback.values):
+        if change is not None and pullback is not None:
             values = change.values
             for_blocks(values.size, lambda start, stop: subtract_pullback(pullback, values[start:stop], start))
             change = replace(change, pullback=pullback)
-        if count_faults() == faults:
-            return change
-        self._forget_snapshot()  # a failing disk may have spoiled the change that took its place
-        return None
+        return change
 
     def _forget_snapshot(self) -> None:
         """Drop the references to the last snapshot and to any guess that followed it, which frees their memory."""
@@ -250,7 +242,7 @@ class Aligner:
             subtract_like_model(parameters, anchor, self.rounded_spans, out=anchor)
             return PreparedChange(anchor, anchor, buffers)
         base = self.base
-        if not self._policy.rebase or not large_arrays.is_readable(base):
+        if not self._policy.rebase:
             return None
         itemsize = np.dtype(self.snapshot_dtype).itemsize
         change: ModelArray = large_arrays.empty_bytes(base.size * itemsize).view(self.snapshot_dtype)
@@ -284,30 +276,26 @@ class Aligner:
 
         # Decide which training to keep, and whether the prepared change does that.
         rebase = self._policy.rebase and not merged and not drop_work and self._rebases < self._policy.max_rebases
-        rebase = rebase and large_arrays.is_readable(self.base)
         origin = self._find_origin(merged, rebase)
         is_prepared = change is not None and change.origin is origin and not (rebase and self._was_moved_after_snapshot)
-        if change is not None and not (is_prepared and large_arrays.is_readable(change.values)):
+        if not is_prepared:
             change = None
         pullback = self.pullback
         self.pullback = None
-        drop_work = drop_work or not _can_end_pullback(pullback, change)
+        if change is not None and change.pullback is not None and change.pullback is not pullback:
+            drop_work = True  # the model was reset after the change was prepared
 
         # Change the model.
         kept = KeptWork.NOTHING
         if change is not None and not drop_work:
             if pullback is not None and change.pullback is None:  # the change was prepared before it
-                with large_arrays.raising_on_disk_failure():
-                    edit_model(self._model, self._layout, lambda start, part: subtract_pullback(pullback, part, start))
-            with large_arrays.raising_on_disk_failure() if rebase else nullcontext():  # only that change is in a file
-                self._add_change(change)
+                edit_model(self._model, self._layout, lambda start, part: subtract_pullback(pullback, part, start))
+            self._add_change(change)
             kept = KeptWork.EVERYTHING if rebase else KeptWork.SINCE_SNAPSHOT
+        elif drop_work or (origin is None and not isinstance(alignment, Blend)):
+            self._model.write(self._layout, parameters)
         else:
-            with large_arrays.raising_on_disk_failure(parameters, *(() if origin is None else (origin,))):
-                if drop_work or (origin is None and not isinstance(alignment, Blend)):
-                    self._model.write(self._layout, parameters)
-                else:
-                    kept = self._align_model(parameters, merged, rebase, pullback)
+            kept = self._align_model(parameters, merged, rebase, pullback)
 
         self.base = parameters
         self._rebases = self._rebases + 1 if kept is KeptWork.EVERYTHING else 0
@@ -405,8 +393,7 @@ class Aligner:
     def load_commit(self) -> None:
         """Overwrite the fragment in the model with its last commit, which also removes any pullback."""
         self.pullback = None
-        with large_arrays.raising_on_disk_failure(self.base):
-            self._model.write(self._layout, self.base)
+        self._model.write(self._layout, self.base)
 
     def _guess_commit(self, snapshot: ModelArray, version: int, nodes: int) -> None:
         """Set the model to the last commit plus this node's share of the next outer step, as :class:`Eager` does."""
@@ -445,16 +432,6 @@ class Aligner:
         values = large_arrays.empty(self._layout.size)
         self._model.read(self._layout, values)
         return values
-
-
-def _can_end_pullback(pullback: Pullback | None, change: PreparedChange | None) -> bool:
-    """Return whether the model's pullback can be taken out again, by the prepared change or by subtracting it.
-
-    That is also true if neither the model nor the change contains one.
-    """
-    if change is not None and change.pullback is not None:
-        return change.pullback is pullback  # otherwise the model was reset meanwhile
-    return pullback is None or large_arrays.is_readable(pullback.values)
 
 
 def compute_delta(base: FlatArray, trained: ModelArray, rounded_spans: tuple[RoundedSpan, ...]) -> FlatArray:

@@ -6,7 +6,6 @@ A step with nothing due only updates a few counters, and doesn't touch the model
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from statistics import median
 from typing import assert_never
@@ -45,7 +44,6 @@ from gradientmail_core.diloco.learner.messages import (
     LoadedCommit,
     Message,
     PublishRequest,
-    RestoredBase,
     RoundOverdue,
     Snapshot,
 )
@@ -73,13 +71,7 @@ from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.model_formats import ModelArray, read_fragment
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.utils.large_arrays import (
-    ArrayPool,
-    empty_bytes,
-    is_in_file,
-    is_readable,
-    raising_on_disk_failure,
-)
+from gradientmail_core.utils.large_arrays import ArrayPool, empty_bytes
 
 MERGES_KEPT = 8  # fewer than step times, because merges are rarer
 WARMUP_STEPS = 5  # the first steps compile kernels and fill caches
@@ -101,7 +93,6 @@ class Learner:
         publish: Receives each snapshot.
         on_aligned: Called after a commit was written into the model.
         on_delivery: Called on the delivering thread when a message has arrived.
-        request_restore: Asks the engine for a fragment's parameters again, after a disk has failed.
         can_postpone: Returns whether a fragment that is due, with this many unpublished steps, may wait longer.
         resumed_state: The counters from a checkpoint, if the node continues from one.
         kept_fragments: The fragments that keep the checkpoint's parameters instead of their commit.
@@ -123,7 +114,6 @@ class Learner:
         on_delivery: Callable[[], None] = lambda: None,
         on_tokens_accounted: Callable[[TokensAccounted], None] = lambda event: None,
         count_live_learners: Callable[[], int] = lambda: 1,
-        request_restore: Callable[[int], None] = lambda fragment: None,
         can_postpone: Callable[[int, int], bool] = lambda fragment, steps: False,
         resumed_state: LearnerState | None = None,
         kept_fragments: frozenset[int] = frozenset(),
@@ -150,10 +140,8 @@ class Learner:
         self._on_delivery = on_delivery
         self._on_tokens_accounted = on_tokens_accounted
         self._count_live_learners = count_live_learners
-        self._request_restore = request_restore
         self._can_postpone = can_postpone
 
-        self._lost_commits: dict[int, list[LoadedCommit]] = {}  # by fragment; a disk has lost their parameters
         self._inbox = Inbox()
         self._pullbacks: dict[int, Pullback] = {}  # they wait for the end of a step
         self.rates = RateHistory()
@@ -302,18 +290,13 @@ class Learner:
         match message:
             case LoadedCommit():
                 if message.latest.version > self.state.counters[message.latest.fragment].version:
-                    self._receive_commit(message)
+                    self._pullbacks.pop(message.latest.fragment, None)
+                    self._apply_commit(message)
             case Pullback():
                 if self.state.counters[message.fragment].version == message.version and not self._leaving:
                     self._pullbacks[message.fragment] = message
             case RoundOverdue():
                 self.state = mark_overdue(self.state, message.fragment)
-            case RestoredBase():
-                lost_commits = self._lost_commits.get(message.fragment)
-                if lost_commits and lost_commits[-1].latest.version == message.version:
-                    self._receive_commit(replace(lost_commits.pop(), parameters=message.parameters))
-                elif self.state.counters[message.fragment].version == message.version:
-                    self._aligners[message.fragment].base = message.parameters
             case PublishRequest():
                 # Unless training stops until a merge, each node publishes in time by itself. Publishing before that
                 # would leave out the steps until the round is due.
@@ -322,26 +305,6 @@ class Learner:
                     self._publish_fragment(message.fragment)
             case _:
                 assert_never(message)
-
-    def _receive_commit(self, commit: LoadedCommit) -> None:
-        """Write a commit into the model, unless a disk failure has lost its parameters.
-
-        Then the commit is put aside and the engine is asked to restore them. Training continues until there are intact
-        ones.
-        """
-        fragment = commit.latest.fragment
-        self._pullbacks.pop(fragment, None)
-        commits = [*self._lost_commits.pop(fragment, ()), commit]
-        if len(commits) == 1 and commit.change is not None and is_readable(commit.change.values):
-            with raising_on_disk_failure() if is_in_file(commit.change.values) else nullcontext():
-                self._apply_commit(commit)
-        elif is_readable(commit.parameters):
-            for received in commits:  # each one says what became of this node's training
-                self._apply_commit(replace(received, parameters=commit.parameters, change=None))
-        else:
-            self._lost_commits[fragment] = commits
-            if not self._has_left:
-                self._request_restore(fragment)
 
     def _apply_commit(self, commit: LoadedCommit) -> None:
         """Write a commit into the model, and update the counters and the record of the job's steps.
@@ -498,8 +461,7 @@ class Learner:
             values = empty_bytes(layout.size * np.dtype(dtype).itemsize).view(dtype)
         else:
             values = self._snapshot_memory.empty(layout.size, dtype)
-        with raising_on_disk_failure() if is_in_file(values) else nullcontext():
-            read_fragment(self._model, layout, values)
+        read_fragment(self._model, layout, values)
         return values
 
     def _take_snapshot(self, fragment: int) -> Snapshot:
@@ -535,24 +497,20 @@ class Learner:
     def back_up(self, fragment: int) -> Callable[[], bool]:
         """Copy a fragment's current parameters, and return a function that writes them back into the model.
 
-        That function returns False and does nothing if the fragment was published, aligned or pulled back meanwhile, or
-        if a disk failure has lost the copy.
+        That function returns False and does nothing if the fragment was published, aligned or pulled back meanwhile.
         """
         layout = self._layouts[fragment]
         counters = self.state.counters[fragment]
         aligner = self._aligners[fragment]
         was_pulled_back = aligner.pullback is not None
         values = empty_bytes(layout.size * np.dtype(np.float32).itemsize).view(np.float32)
-        with raising_on_disk_failure():
-            self._model.read(layout, values)
+        self._model.read(layout, values)
 
         def undo() -> bool:
             is_same = self.state.counters[fragment] == counters and was_pulled_back == (aligner.pullback is not None)
-            can_undo = is_same and is_readable(values)
-            if can_undo:
-                with raising_on_disk_failure(values):
-                    self._model.write(layout, values)
-            return can_undo
+            if is_same:
+                self._model.write(layout, values)
+            return is_same
 
         return undo
 
@@ -560,10 +518,9 @@ class Learner:
         """Return whether the model has neither NaN nor infinity. This reads all fragments."""
         for layout in self._layouts:
             values = empty_bytes(layout.size * np.dtype(np.float32).itemsize).view(np.float32)
-            with raising_on_disk_failure():
-                self._model.read(layout, values)
-                if not np.isfinite([values.min(initial=0), values.max(initial=0)]).all():
-                    return False
+            self._model.read(layout, values)
+            if not np.isfinite([values.min(initial=0), values.max(initial=0)]).all():
+                return False
         return True
 
     def reset_optimizer(self) -> None:
@@ -622,8 +579,6 @@ class Learner:
         for message in self._inbox:
             if isinstance(message, LoadedCommit):
                 newest[message.latest.fragment] = message.parameters
-            elif isinstance(message, RestoredBase):
-                newest[message.fragment] = message.parameters
         return newest
 
     @property

@@ -114,16 +114,7 @@ class PublishRequest:
     fragment: int
 
 
-@dataclass(frozen=True, slots=True)
-class RestoredBase:
-    """Gives the learner the parameters of a fragment's latest commit again, after a disk failure has lost them."""
-
-    fragment: int
-    version: int
-    parameters: FlatArray
-
-
-Message: TypeAlias = LoadedCommit | RoundOverdue | PublishRequest | RestoredBase | Pullback
+Message: TypeAlias = LoadedCommit | RoundOverdue | PublishRequest | Pullback
 
 
 @dataclass(frozen=True, slots=True)

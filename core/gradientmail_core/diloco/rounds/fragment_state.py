@@ -6,10 +6,8 @@ crash loses nothing that other nodes need.
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TypeVar
 
 from gradientmail_core.algorithms.merge_interval import SLOW_JOIN_SECONDS
 from gradientmail_core.algorithms.quorum import count_needed
@@ -17,23 +15,17 @@ from gradientmail_core.diloco.learner.messages import LoadedCommit
 from gradientmail_core.diloco.ledger.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.ledger.job_ledger import read_merged_steps
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_parameters
+from gradientmail_core.diloco.rounds.commit_reader import VersionSource
 from gradientmail_core.diloco.rounds.merge_queue import MergeQueue
 from gradientmail_core.diloco.rounds.outer_state import OuterState
 from gradientmail_core.diloco.rounds.snapshots import EncodedSnapshot
 from gradientmail_core.diloco.rounds.straggler_grace import compute_grace, compute_job_grace
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
-from gradientmail_core.errors import DiskFailed
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
 from gradientmail_core.protocol.slow_link import MIN_BYTES
-from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.utils import large_arrays
-from gradientmail_core.utils.mapped_files import count_faults
 from gradientmail_core.utils.polling import FREE, JOB_SHARE, PAUSED, Polling, choose_cpu_polling, choose_paid_polling
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -97,57 +89,8 @@ class FragmentState:
         self.download_seconds = 0.0
         self.downloading_since: float | None = None
         self.source = VersionSource(host.mailbox, host.clock, run.manifest, self.layout)
-        self.on_restored: Callable[[FlatArray], None] = lambda parameters: None
-        """Called with the parameters of the latest commit if they had to be read again."""
         self._choose_settings = lru_cache(maxsize=4)(run.settings.for_interval)  # most rounds repeat an interval
         self._start_round(commit.latest)
-
-    async def restore_lost_memory(self) -> None:
-        """Download the latest commit's parameters again if a disk failure has lost the file that backs their array.
-
-        A lost state of the outer optimizer is only dropped, and read again when it is needed.
-
-        Raises:
-            DiskFailed: The store doesn't have the parameters any more.
-        """
-        outer_state = self.outer_state
-        latest = self.latest
-        if outer_state is not None and not await self._are_readable(outer_state.all_arrays):
-            self.outer_state = None  # it is read when it is needed
-        if await self._are_readable((self.parameters,)):
-            return
-
-        faults = count_faults()
-        parameters = await load_parameters(self.source, latest.version, latest.sections)
-        if count_faults() != faults:
-            return await self.restore_lost_memory()
-        if isinstance(parameters, Rejected):
-            raise DiskFailed(
-                f"Parameters were lost with a disk, and {latest.sections[0].key} is {parameters.reason}.",
-                "Start the node again, with TMPDIR on another disk.",
-            )
-        if self.latest is latest:  # otherwise a newer commit has brought its own parameters meanwhile
-            self.parameters = parameters
-            self.on_restored(parameters)
-
-    async def repeat_after_faults(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run ``work`` and return its result, but repeat it if a disk failure happened meanwhile.
-
-        Before each attempt, the fragment's parameters are restored if they were lost.
-        """
-        while True:
-            faults = count_faults()
-            await self.restore_lost_memory()
-            result = await work()
-            if count_faults() == faults:
-                return result
-
-    async def _are_readable(self, arrays: tuple[FlatArray, ...]) -> bool:
-        """Return False if a disk failure has lost any of the arrays. Files are read on the compute thread."""
-        if not any(map(large_arrays.is_in_file, arrays)):
-            return True
-        # Heartbeats must continue while a slow disk is read.
-        return await self.host.clock.compute(lambda: all(map(large_arrays.is_readable, arrays)))
 
     def start_next_round(
         self,

@@ -19,8 +19,3 @@ class OuterState:
     arrays: tuple[FlatArray, ...]
     residual: FlatArray | None = None
     remainder: Residual = field(default_factory=Residual, compare=False)
-
-    @property
-    def all_arrays(self) -> tuple[FlatArray, ...]:
-        """The optimizer's arrays, followed by the residual if there is one."""
-        return self.arrays if self.residual is None else (*self.arrays, self.residual)

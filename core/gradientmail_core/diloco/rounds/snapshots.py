@@ -40,7 +40,6 @@ from gradientmail_core.tensors.payload import (
     max_payload_bytes,
 )
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.utils import large_arrays
 
 SNAPSHOT_METADATA = "gradientmail"  # the metadata field that holds the record
 SIGNATURE_METADATA = "signature"
@@ -83,7 +82,6 @@ def encode_snapshot(
         keep_trained: Also return a copy of the trained parameters, so that they can be committed as they are.
         delta_codec: One of :func:`list_delta_codecs`; by default the finest.
     """
-    large_arrays.require_readable(snapshot.values)
     layout = run.layouts[snapshot.fragment]
     codec = wire_codec(layout, delta_codec or list_delta_codecs(run.settings)[-1])
     record_text = ""

@@ -11,7 +11,6 @@ from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS
 from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.utils.clock import DeadlineExceeded
-from gradientmail_core.utils.mapped_files import surviving
 from gradientmail_core.utils.polling import PAID
 
 
@@ -60,9 +59,8 @@ class FinalCommitLoader:
             for fragment in fragments:
                 while fragment not in up_to_date and await fragment.adopt_next_commit():
                     pass
-                await fragment.state.restore_lost_memory()
 
-        with contextlib.suppress(DeadlineExceeded), surviving():
+        with contextlib.suppress(DeadlineExceeded):
             up_to_date = await self._host.clock.within(patience, self._find_up_to_date())
             groups = [self._fragments] if self._is_hurried else [[fragment] for fragment in self._fragments]
             for group in groups:

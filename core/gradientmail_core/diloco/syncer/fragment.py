@@ -18,11 +18,11 @@ from gradientmail_core.algorithms.default_codec import EXACT
 from gradientmail_core.diloco.aggregator.aggregator import Aggregator, RoundOutcome
 from gradientmail_core.diloco.aggregator.failures import has_new_evidence
 from gradientmail_core.diloco.learner.counters import is_refused_for_values
-from gradientmail_core.diloco.learner.messages import LearnerLink, LoadedCommit, RestoredBase, Snapshot
+from gradientmail_core.diloco.learner.messages import LearnerLink, LoadedCommit, Snapshot
 from gradientmail_core.diloco.learner.pullback import Pullback, compute_pullback, find_excess
 from gradientmail_core.diloco.ledger.job_measures import count_nodes
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
-from gradientmail_core.diloco.rounds.commit_reader import HeldVersion, load_commit, needs_initial_parameters
+from gradientmail_core.diloco.rounds.commit_reader import HeldVersion, load_commit
 from gradientmail_core.diloco.rounds.early_uploads import PublishPrompter
 from gradientmail_core.diloco.rounds.fragment_state import FragmentState, RoundState
 from gradientmail_core.diloco.rounds.merge_cost import Pace
@@ -45,10 +45,8 @@ from gradientmail_core.protocol.keys import ClaimKey, SnapshotKey, commit_key
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Claim, RoundRecord, parse_claim
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codec_buffers import wire_codec
-from gradientmail_core.tensors.error_feedback import ErrorFeedback
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.utils.clock import DeadlineExceeded, smooth
-from gradientmail_core.utils.mapped_files import count_faults, surviving
 from gradientmail_core.utils.polling import PAUSED
 
 CLAIM_SECONDS, CLAIM_LATENCIES = 2.0, 8
@@ -134,9 +132,6 @@ class Fragment:
         self._follower = Follower(state, prompter, self._aggregator)
         self._repairer = PayloadRepairer(state)
         self.garbage_collector = GarbageCollector(host, run, run_view)
-        state.on_restored = lambda parameters: learner.deliver(
-            RestoredBase(state.latest.fragment, state.latest.version, parameters)
-        )
         self._is_finishing_round = False
         self._knows_aggregator = asyncio.Event()
         if not must_claim_first_round(state):
@@ -167,7 +162,8 @@ class Fragment:
         if self._run.settings.error_feedback is None and (codec == EXACT or is_unwatched):
             feedback = None
             self.feedback.reset()
-        encoded = await self.state.repeat_after_faults(partial(self._encode, snapshot, feedback, keep_trained, codec))
+        encode = partial(encode_snapshot, keep_trained=keep_trained, delta_codec=codec)
+        encoded = await self._host.clock.compute(partial(encode, self._host, self._run, snapshot, feedback))
         if not keep_trained:
             await self._send_pullback(snapshot)
 
@@ -194,22 +190,6 @@ class Fragment:
         seconds = self._host.clock.now() - started_at
         self._host.emit(SnapshotPublished(fragment, round.number, steps, tokens, uploaded_bytes, seconds))
 
-    async def _encode(
-        self, snapshot: Snapshot, feedback: ErrorFeedback | None, keep_trained: bool, codec: str
-    ) -> EncodedSnapshot:
-        """Compute a snapshot's delta and encode it with this ``codec``, on the compute thread.
-
-        Args:
-            keep_trained: Also keep the trained parameters themselves, so that they can be committed as they are.
-        """
-        if self.state.latest.version == snapshot.version:  # the learner's base may be lost with a disk
-            snapshot = replace(snapshot, base=self.state.parameters)
-        return await self._host.clock.compute(
-            partial(
-                encode_snapshot, self._host, self._run, snapshot, feedback, keep_trained=keep_trained, delta_codec=codec
-            )
-        )
-
     async def _send_pullback(self, snapshot: Snapshot) -> None:
         """Send the learner a pullback if merges are slow: a temporary correction by what the merge won't keep.
 
@@ -226,10 +206,8 @@ class Fragment:
 
         share = find_excess(count_nodes([participant.steps for participant in latest.record.participants]))
         arguments = (self.state.layout, self.state.parameters, snapshot.values, snapshot.rounded_spans, share)
-        faults = count_faults()
         values = await self._host.clock.compute(partial(compute_pullback, *arguments))
-        if count_faults() == faults:  # otherwise a failing disk may have spoiled the values
-            self._learner.deliver(Pullback(snapshot.fragment, snapshot.version, values))
+        self._learner.deliver(Pullback(snapshot.fragment, snapshot.version, values))
 
     def set_own_snapshot(self, snapshot: EncodedSnapshot) -> None:
         """Make an encoded snapshot this node's contribution to the open round, and wake the fragment's task."""
@@ -281,13 +259,12 @@ class Fragment:
             self.state.latest = replace(self.state.latest, next_aggregator=await find_first_aggregator(self.state))
             self.state.update_run_view()
         self._knows_aggregator.set()
-        with surviving():
-            while True:
-                if self.state.is_aggregator:
-                    outcome = await self._aggregator.aggregate()
-                else:
-                    outcome = await self._follower.follow()
-                await self._adopt_commit(outcome)
+        while True:
+            if self.state.is_aggregator:
+                outcome = await self._aggregator.aggregate()
+            else:
+                outcome = await self._follower.follow()
+            await self._adopt_commit(outcome)
 
     async def find_next_commit(self) -> CommittedRound | None:
         """Ask the store once for the commit of the open round; return None if there is none yet."""
@@ -414,12 +391,8 @@ class Fragment:
         Returns:
             The commit that was loaded, and its parameters. These are None if the store has lost them.
         """
-
-        async def load() -> tuple[LatestCommit, FlatArray | Rejected]:
-            held = HeldVersion(self.state.latest.version, self.state.latest.sections, self.state.parameters)
-            return await load_commit(self._host, self._run, self.state.source, latest, held)
-
-        latest, parameters = await self.state.repeat_after_faults(load)
+        held = HeldVersion(self.state.latest.version, self.state.latest.sections, self.state.parameters)
+        latest, parameters = await load_commit(self._host, self._run, self.state.source, latest, held)
         if not isinstance(parameters, Rejected):
             return latest, parameters
         self._host.emit(CommitSkipped(latest.fragment, latest.round, parameters.reason))
@@ -474,28 +447,9 @@ class Fragment:
         else:
             await self.garbage_collector.delete_pending()
 
-    async def restore_parameters(self) -> None:
-        """Give the learner the latest commit's parameters again, because a disk failure has lost its copy."""
-        await self.state.restore_lost_memory()
-        self.state.on_restored(self.state.parameters)  # they may have been restored before it got the commit
-
     async def repair(self) -> None:
         """Upload the latest commit's payloads again if another node has reported them missing."""
         await self._repairer.repair()
-
-    async def replace_initial_parameters(self) -> bool:
-        """Commit all parameters if the latest commit still depends on the run's initial ones, and this node may commit.
-
-        The fragment's task must have stopped.
-
-        Returns:
-            Whether the latest commit can now be loaded without the initial parameters.
-        """
-        state = self.state
-        may_commit = self._host.can_commit(self._host.node) and self._run.manifest.create_guarantee != "none"
-        if (may_commit or state.is_aggregator) and await needs_initial_parameters(state.source, state.latest):
-            await self._adopt_commit(await self._aggregator.commit_in_full())
-        return not await needs_initial_parameters(state.source, state.latest)
 
     async def write_hint(self) -> None:
         """If this node made the latest commit, write a hint to the store that helps joining nodes to find it."""

@@ -21,7 +21,6 @@ from gradientmail_core.protocol.keys import BLOBS, is_blob_key, parse_blob_round
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.polling import PAID
 
 SWEEP_VERSIONS, SWEEP_SECONDS = 4, 1.0
@@ -131,18 +130,13 @@ class KeptModels:
         async def load(source: VersionSource) -> FlatArray | Rejected:
             version = model.versions[source.layout.fragment]
             held = in_memory.get((source.layout.fragment, version))
-            if held is not None and await self._is_readable(held):
+            if held is not None:
                 return held
             return await read_until_lost(self._host, lambda: load_version(source, version), 1.0)
 
         results = await transfer_each((fragment.state.source for fragment in self._fragments), load)
         parameters = [result for result in results if not isinstance(result, Rejected)]
         return next((result for result in results if isinstance(result, Rejected)), parameters)
-
-    async def _is_readable(self, values: FlatArray) -> bool:
-        """Return False if a disk failure has lost the array. An array in a file is checked on the compute thread."""
-        is_in_file = large_arrays.is_in_file(values)
-        return not is_in_file or await self._host.clock.compute(lambda: large_arrays.is_readable(values))
 
     # -- adding --------------------------------------------------------------------------------------------
 

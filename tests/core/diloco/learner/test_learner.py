@@ -30,7 +30,7 @@ from gradientmail_core.diloco.learner.counters import (
     mark_published,
 )
 from gradientmail_core.diloco.learner.learner import WARMUP_STEPS, Learner
-from gradientmail_core.diloco.learner.messages import LoadedCommit, PublishRequest, RestoredBase, RoundOverdue, Snapshot
+from gradientmail_core.diloco.learner.messages import LoadedCommit, PublishRequest, RoundOverdue, Snapshot
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
 from gradientmail_core.protocol.records import RefusalReason, digest
@@ -445,17 +445,6 @@ def test_memory_of_merged_snapshot_is_reused(monkeypatch: pytest.MonkeyPatch) ->
     bench.learner.deliver(bench.next_commit(0, 5.0))
     bench.train(10)
     assert where in [snapshot.values.ctypes.data for snapshot in bench.snapshots]
-
-
-def test_restored_parameters_replace_lost_ones() -> None:
-    bench = LearnerBench()
-    restored = np.ones_like(bench.learner.merged_parameters()[0])
-    bench.learner.deliver(RestoredBase(0, 7, restored))
-    bench.train()
-    assert bench.learner.merged_parameters()[0] is not restored, "it belongs to another version"
-    bench.learner.deliver(RestoredBase(0, 0, restored))
-    bench.train()
-    assert bench.learner.merged_parameters()[0] is restored
 
 
 def test_publish_request_is_served_at_once() -> None:

@@ -11,7 +11,7 @@ from torch import nn
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.algorithms.alignment import Carry, KeptWork
+from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.job_rules import RULES
 from gradientmail_core.algorithms.partition import ByBytes
 from gradientmail_core.diloco.learner.aligner import Aligner, AlignmentPolicy
@@ -20,7 +20,6 @@ from gradientmail_core.tensors.model_formats import read_fragment
 from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from gradientmail_core.tools.sim.store import NetworkConditions
 from gradientmail_core.tools.sim.virtual_time import run_virtually
-from gradientmail_core.utils import large_arrays
 from tests.core.diloco.jobs import Cluster
 
 
@@ -92,17 +91,6 @@ def test_pullback_is_void_after_a_rollback():
     assert not bench.aligner.pull_back(bench.pullback)
 
     bench.aligner.apply_commit(bench.fill(2.0), merged=False, cosine=None, change=change)
-    assert bench.weight == 2.0
-
-
-def test_steps_are_given_up_if_the_pullback_is_lost_with_a_disk(monkeypatch):
-    bench = Bench()
-    bench.aligner.pull_back(bench.pullback)
-    bench.train(0.125)
-    monkeypatch.setattr(large_arrays, "is_readable", lambda array: array is not bench.pullback.values)
-    change = bench.aligner.prepare_change(bench.fill(2.0), merged=True)
-
-    assert bench.aligner.apply_commit(bench.fill(2.0), merged=True, cosine=None, change=change) is KeptWork.NOTHING
     assert bench.weight == 2.0
 
 

@@ -1,19 +1,11 @@
 """What a node knows of a fragment, and when it makes its learner publish."""
 
-import asyncio
-import mmap
-import threading
 from dataclasses import replace
-from pathlib import Path
 
-import numpy as np
 import pytest
 
-from gradientmail_core.diloco.learner.messages import RestoredBase
 from gradientmail_core.protocol.keys import SnapshotKey
 from gradientmail_core.tools.sim.virtual_time import VirtualLoop
-from gradientmail_core.utils import large_arrays, mapped_files
-from gradientmail_core.utils.clock import SystemClock
 from tests.core.engine.parts import SETTINGS, Bench, Place
 
 
@@ -64,39 +56,3 @@ async def test_leaving_node_that_reported_counts_for_quorum(place: Place) -> Non
     assert bench.state.quorum_needed() == 1
     bench.run_view.update_from_listing([SnapshotKey(2, "a")])
     assert bench.state.quorum_needed() == 2
-
-
-async def test_parameters_on_failed_disk_are_read_from_store(bench: Bench, tmp_path: Path) -> None:
-    before = bench.state.parameters.copy()
-    with (tmp_path / "file").open("w+b") as file:
-        file.truncate(mmap.PAGESIZE)
-        mapped = np.frombuffer(mapped_files.MappedFile(file.fileno(), mmap.PAGESIZE), np.float32)[: before.size]
-        mapped[:] = before
-        assert large_arrays.is_readable(mapped)
-        file.truncate(0)  # reading the mapped file would now kill the process
-    bench.state.parameters = mapped
-    bench.see_heartbeats("a")
-    bench.publish(0.5)
-    await bench.run_until_commit()
-    assert (bench.commits[0].parameters == before - 0.5).all()
-    (restored,) = [message for message in bench.messages if isinstance(message, RestoredBase)]
-    assert (restored.version, restored.parameters.tolist()) == (0, before.tolist())
-
-
-def test_slow_disk_does_not_block_event_loop(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    heartbeat, clock, waits = threading.Event(), SystemClock(), []
-
-    def read_slowly(array: object) -> bool:
-        waits.append(heartbeat.wait(5.0))
-        return True
-
-    async def restore() -> None:
-        asyncio.get_running_loop().call_soon(heartbeat.set)
-        await bench.state.restore_lost_memory()
-
-    monkeypatch.setattr(large_arrays, "is_in_file", lambda array: True)
-    monkeypatch.setattr(large_arrays, "is_readable", read_slowly)
-    bench.state.host = replace(bench.host, clock=clock)
-    asyncio.run(restore())
-    clock.close()
-    assert waits == [True]
