@@ -8,7 +8,6 @@ from typing import Literal, TypeAlias
 from gradientmail_core.session.runtime.joining import Joined
 from gradientmail_core.session.runtime.wiring import Parts
 from gradientmail_core.tensors.model import FlatArray, backup_parameters
-from gradientmail_core.utils import large_arrays
 
 logger = logging.getLogger("gradientmail")
 
@@ -26,8 +25,7 @@ DEFAULT_EVALUATION: EvaluationMode = "auto"
 def write_parameters(parts: Parts, parameters: Sequence[FlatArray]) -> None:
     """Write the ``parameters`` of all fragments into the model."""
     for layout, values in zip(parts.engine.layouts, parameters, strict=True):
-        with large_arrays.raising_on_disk_failure(values):
-            parts.model.write(layout, values)
+        parts.model.write(layout, values)
 
 
 @contextmanager
@@ -44,8 +42,6 @@ def hold_merged_model(parts: Parts, joined: Joined) -> Iterator[bool]:
         yield False
         return
     layouts = parts.engine.layouts
-    if not all(map(large_arrays.is_readable, learner.merged_parameters())):
-        waiting.loop.run(parts.engine.restore_parameters())
     write_back = backup_parameters(parts.model, layouts)
     try:
         write_parameters(parts, learner.merged_parameters())

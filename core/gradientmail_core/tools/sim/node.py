@@ -389,7 +389,6 @@ class SimulatedNode(SimulatedProcess):
             on_aligned=lambda commit: self.on_commit(commit),
             on_tokens_accounted=self._emit,
             count_live_learners=lambda: engine.live_learners,
-            request_restore=engine.request_restore,
             can_postpone=engine.can_postpone,
             now=self.clock.now,
         )
