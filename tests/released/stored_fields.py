@@ -74,12 +74,18 @@ def list_fields(name, value):
         yield name
 
 
+def _encode_before_format_4(manifest, number):
+    missing = {"base", "splits_work", *(["readable_since"] if number == 1 else [])}
+    fields = json.loads(replace(manifest, format=number).encode())
+    return canonical_json({name: value for name, value in fields.items() if name not in missing})
+
+
 def list_records():
     """Records with every list filled, and the words that may stand in them."""
     payload = gossip_records.PayloadReference(keys.blob_key(2, "a", SHA), SHA, "F32")
     full = replace(ROUND, shares=(records.BatchShare("a", 1, 1.0),))
     examples = {
-        "manifest": MANIFEST.encode(),
+        "manifest": _encode_before_format_4(MANIFEST, 1),
         "commit": full.encode(),
         "participants": records.encode_participants(full),
         "snapshot": SNAPSHOT.encode(),
@@ -179,7 +185,11 @@ def list_protection():
 
 def write_format_1():
     yield from (*list_records(), *list_keys(), *list_payloads(), *list_protection())
-    yield from (*list_run(), *list_run(has_checkpoint=True), *_list_content(keys.MANIFEST, MANIFEST.encode()))
+    yield from (
+        *list_run(),
+        *list_run(has_checkpoint=True),
+        *_list_content(keys.MANIFEST, _encode_before_format_4(MANIFEST, 1)),
+    )
 
 
 def write_format_2():
@@ -188,7 +198,7 @@ def write_format_2():
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(model, mailbox=folder, algorithm=gm.FactoredGossip(fragments=1), callbacks=()).join().close()
         manifest = records.parse_manifest((Path(folder) / keys.MANIFEST).read_bytes())
-        yield from _list_content(keys.MANIFEST, replace(manifest, format=2).encode())
+        yield from _list_content(keys.MANIFEST, _encode_before_format_4(manifest, 2))
         (path,) = (Path(folder) / "descriptions").iterdir()
         yield "key descriptions/RUN.json"
         yield from list_fields("description", json.loads(path.read_bytes()))
@@ -212,7 +222,7 @@ def write_format_3():
         yield f"{name} has format {json.loads(record.encode())['format']}"
     with tempfile.TemporaryDirectory() as folder:
         mailbox = unpack("a8ce6dc", "job-plain", Path(folder)) / "run"
-        yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=3).encode())
+        yield from _list_content(keys.MANIFEST, _encode_before_format_4(MANIFEST, 3))
         for path in (mailbox / keys.JOB).rglob("*/*"):
             yield "key " + re.sub(r"[0-9a-f]{64}|\d{10}", "N", path.relative_to(mailbox).as_posix())
 
@@ -254,12 +264,12 @@ def write_format_7():
     with tempfile.TemporaryDirectory() as folder:
         mailbox = unpack("387cbfd", "job-plain", Path(folder)) / "run"
         job_program.train("plain", mailbox, "new", lambda *batch: None, callbacks=())
-        yield from list_fields("manifest.json.origin", json.loads((mailbox / keys.MANIFEST).read_bytes())["origin"])
+        yield from list_fields("manifest.json.origin", {"digest": SHA, "format": 4})  # until format 12
         log = [json.loads(path.read_bytes()) for path in sorted((mailbox / keys.JOB / "assignments").iterdir())]
         yield from list_fields("fence", next(fields for fields in log if "fence" in fields))
         yield "assignment has format 7"
         manifest = records.parse_manifest((mailbox / keys.MANIFEST).read_bytes())
-        yield from _list_content(keys.MANIFEST, replace(manifest, format=7).encode())
+        yield from _list_content(keys.MANIFEST, replace(manifest, format=7, conventions=records.Conventions()).encode())
 
 
 def write_format_8():
@@ -331,6 +341,7 @@ def write_format_12():
 def write_format_13():
     yield from ("fence.fence_13", f"assignment has format {NEWEST_FORMAT}")
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
+    yield from list_fields("manifest.json.conventions", json.loads(canonical_json(records.Conventions())))
     yield f"key {training_records.STOPPED}"
     yield from (line for line in (*write_format_5(), *write_format_6()) if line.endswith(SINCE_FORMAT_13))
     command = training_records.Command(paths={"OPTION": training_records.Content()})

@@ -8,14 +8,13 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal
 
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.algorithms.global_batch import current_shares
-from gradientmail_core.compat.job_upgrade import upgrade_job
 from gradientmail_core.diloco.job_resuming import check_checkpoint, describe_progress, parse_progress
 from gradientmail_core.diloco.learner.aligner import AlignmentPolicy
 from gradientmail_core.diloco.learner.counters import count_merged_tokens
@@ -98,6 +97,7 @@ class Node(NodeBase[Learner]):
         min_nodes: How many nodes must be present before a new run begins to train.
         role: Whether the node trains, aggregates, or does both.
         syncer: The name of the run's only aggregator, if it has just one.
+        on_accepted: Called while the node joins, once its model and settings are known to fit the run.
     """
 
     kept: KeptModels
@@ -111,12 +111,14 @@ class Node(NodeBase[Learner]):
         min_nodes: int = 1,
         role: Role = "both",
         syncer: str | None = None,
+        on_accepted: Callable[[Host, FoundRun], Awaitable[object]] | None = None,
     ) -> None:
         run_view = RunView(host, can_aggregate=role != "learner")
         super().__init__(host, run_view, min_nodes=min_nodes, role=role, listed_prefix=LIVE)
         self._role = role
         self._settings = settings
         self._syncer = syncer
+        self._on_accepted = on_accepted
         self._uploads_running = 0  # the publications whose upload a leaving node has to wait for
         self._publications_running = 0  # snapshots that are being encoded or uploaded
         self.fragments: list[Fragment] = []
@@ -185,7 +187,8 @@ class Node(NodeBase[Learner]):
             report_adopted(self._host, found, settings, run.settings, schema)
             await run_together(self._apply_store_capabilities(run), self._heartbeats.list_nodes())
             check_split_work(self._host, run, self._role)
-            await upgrade_job(self._host, found)
+            if self._on_accepted is not None:
+                await self._on_accepted(self._host, found)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
 
             # Upload this node's parts of the initial model in the background, and download the newest commits.

@@ -1,6 +1,7 @@
 """The process that a node runs in, and the run as its manifest describes it."""
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -14,6 +15,7 @@ from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.protocol.run_guard import RunGuard
+from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tensors.schema import FragmentLayout
 from gradientmail_core.utils.clock import Clock
@@ -72,6 +74,8 @@ class Host:
     """The whole mailbox, if the run may be in one of its folders. Its requests aren't retried."""
     notifier: SupportsNotices | None = None
     """The store behind ``mailbox``, if it may be able to tell when an object arrives."""
+    read_older_manifest: Callable[[bytes, str], Manifest | Rejected] = lambda body, url: Rejected("an older format")
+    """Gets a manifest that isn't of today's format and the mailbox's URL. Sessions and commands pass ``migrate``'s."""
 
     def confine_writes(self, manifest: Manifest) -> None:
         """From now on, allow writes only while the mailbox holds this run. Does nothing without a ``guard``."""

@@ -20,7 +20,6 @@ from gradientmail_core.events import NodeWaiting, RunCreated
 from gradientmail_core.mailbox.conditional_write_probe import StartTask
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description_record import description_key
-from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.keys import MANIFEST, creation_key
@@ -94,7 +93,6 @@ async def create_run(
         parameters=sections,
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
-        format=NEWEST_FORMAT,
         base=base,
         splits_work=host.splits_work,
         is_mlx_adapter=model is not None and model.view is not None,

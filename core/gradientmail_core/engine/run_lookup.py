@@ -11,7 +11,7 @@ from gradientmail_core.mailbox.doctor_checks import DOCTOR_PREFIX
 from gradientmail_core.mailbox.protected import MAX_PROTECTION_BYTES, PROTECTION
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import DESCRIPTIONS
-from gradientmail_core.protocol.format_versions import check_format
+from gradientmail_core.protocol.format_versions import NEWEST_FORMAT, check_format
 from gradientmail_core.protocol.fragment_plan import manifest_layouts, manifest_schema
 from gradientmail_core.protocol.keys import BASE, FULL, HEARTBEATS, JOB, MANIFEST, HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.records import (
@@ -84,8 +84,8 @@ async def find_run(host: Host) -> FoundRun | None:
 
 def open_manifest(host: Host, body: bytes) -> FoundRun:
     """Parse the bytes of a manifest into a run. Raises :class:`RunMismatch` if this version can't read them."""
-    check_format(body, host.mailbox.url)
-    manifest = parse_manifest(body)
+    is_older = check_format(body, host.mailbox.url) not in (None, NEWEST_FORMAT)
+    manifest = host.read_older_manifest(body, host.mailbox.url) if is_older else parse_manifest(body)
     layouts = manifest if isinstance(manifest, Rejected) else manifest_layouts(manifest)
     if isinstance(layouts, Rejected):
         raise RunMismatch(
@@ -93,7 +93,7 @@ def open_manifest(host: Host, body: bytes) -> FoundRun:
             "Use the version of gradientmail that created the run. For a new run, use another mailbox.",
         )
     assert isinstance(manifest, Manifest)
-    return FoundRun(manifest, manifest.origin.digest if manifest.origin else digest(body), layouts)
+    return FoundRun(manifest, manifest.conventions.first_digest or digest(body), layouts)
 
 
 async def read_manifest(host: Host) -> bytes | None:

@@ -29,7 +29,7 @@ from gradientmail_core.protocol.copy_records import record_copy
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.kept_records import KeptList, kept_key
 from gradientmail_core.protocol.keys import base_key, blob_key
-from gradientmail_core.protocol.records import COMPACT_FORMAT, Section
+from gradientmail_core.protocol.records import Section
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 
@@ -66,7 +66,7 @@ def count_idle_seconds(contents: MailboxContents, lease_timeout: float) -> float
     the library must be able to read it.
     """
     run = contents.run
-    if run is None or contents.kept is None or run.definition.manifest.format < COMPACT_FORMAT:
+    if run is None or contents.kept is None or not run.definition.manifest.conventions.allows_compaction:
         return None
     ages = [chain.age for chain in run.chains if chain.age is not None]
     if len(ages) < run.fragment_count or any(node.is_alive(lease_timeout) for node in contents.nodes.values()):

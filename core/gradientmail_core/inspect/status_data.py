@@ -37,7 +37,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
 )
 from gradientmail_core.protocol.job_records import Assignment, find_newer_assignment
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState, parse_live_key
-from gradientmail_core.protocol.records import MEASURES_FORMAT, Manifest, RoundRecord
+from gradientmail_core.protocol.records import Manifest, RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS
 from gradientmail_core.utils.arithmetic import ceil_div
 
@@ -262,7 +262,7 @@ def is_responding(node: NodeActivity, manifest: Manifest, url: str, lease_timeou
     pulse = choose_pulse_interval(
         Timeouts(lease_timeout), find_prices(url), budget if isinstance(budget, float) else None
     )
-    has_pulse = manifest.splits_work and manifest.format > MEASURES_FORMAT and node.heartbeat.step > 0
+    has_pulse = manifest.splits_work and manifest.conventions.has_pulse and node.heartbeat.step > 0
     # Nodes allow each other twice the usual silence on a slow store.
     return node.is_alive(2 * SILENT_PULSES * pulse if pulse and has_pulse else lease_timeout)
 

@@ -12,16 +12,12 @@ from gradientmail_core.mailbox.base import CreateOutcome, find_web_address
 from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.session.runtime.wiring import make_host
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.utils.clock import SystemClock
 
 CONNECT_SECONDS: Final = 10.0
 """The check waits less for the store than a node does: nothing is lost yet, and the usual cause is a typing error."""
-SEEDS_FORMAT: Final = 11
-SEPARATE_SEEDS_FORMAT: Final = 13
-"""The first formats whose jobs, and whose other runs, get the current seeds. Earlier ones split otherwise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,14 +71,9 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
             await mailbox.close()
             clock.close()
 
-        return StoredRun(run is not None and _has_older_seeds(run.manifest), has_separate_steps)
+        return StoredRun(run is not None and run.manifest.conventions.has_older_seeds, has_separate_steps)
 
     return asyncio.run(check())
-
-
-def _has_older_seeds(manifest: Manifest) -> bool:
-    """Return whether a run began in a format from before the current seeding scheme."""
-    return (manifest.origin or manifest).format < (SEEDS_FORMAT if manifest.splits_work else SEPARATE_SEEDS_FORMAT)
 
 
 async def _has_conditional_writes(mailbox: Mailbox) -> bool:

@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Literal, TypeAlias, get_args
 
 from gradientmail_core.mailbox.base import CreateGuarantee
-from gradientmail_core.protocol.format_versions import FORMATS, READABLE_SINCE
+from gradientmail_core.protocol.format_versions import FORMATS, NEWEST_FORMAT, READABLE_SINCE
 from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key
 from gradientmail_core.protocol.step_sets import StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
@@ -37,14 +37,8 @@ FORMAT = 1
 
 STEPS_FORMAT = 3
 """The format of a snapshot or commit that names the steps of a shared job."""
-LEAN_FORMAT = 4
-"""The first format whose manifest has ``base`` and ``splits_work``, and whose changes have a checksum of the result."""
 MEASURES_FORMAT = 5
 """The format of a commit that also has measures."""
-COMPACT_FORMAT = 11
-"""The first format whose readers know a job that ``gc`` has compacted."""
-CHECKSUM_FORMAT = 12
-"""The first format in which deltas and changes may have a checksum in place of their SHA-256."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20
@@ -61,7 +55,7 @@ SectionName: TypeAlias = Literal["parameters", "change", "copy", "outer_state", 
 
 * ``parameters``: the fragment's parameters.
 * ``change``: the difference to the parameters of the version before, in a smaller format.
-* ``copy``: the parameters of an earlier version, namely that of the round in its key. From format 4 on.
+* ``copy``: the parameters of an earlier version, namely that of the round in its key.
 * ``outer_state``: the state of the outer optimizer, such as its momentum. Beside a ``copy``, it is as old as that.
 * ``residual``: what rounding left out of the parameters; it is added before the next outer step.
 * ``participants``: the complete lists of participants and refusals, as JSON.
@@ -86,8 +80,8 @@ class Section:
     * ``key``: where it is stored.
     * ``sha256``: digest of its data before compression.
     * ``codec``: the format of its numbers, such as ``"BF16"``.
-    * ``result_sha256``: only for a ``change``: digest of the parameters that result from applying it. From format 4
-      on, it is their :func:`~gradientmail_core.tensors.kernels.checksum`.
+    * ``result_sha256``: only for a ``change``: identifies the parameters that result from applying it. See
+      :attr:`Conventions.has_result_checksums`.
     """
 
     name: SectionName
@@ -183,14 +177,24 @@ class Estimates:
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
-    """The format number and the digest of a job's original manifest, which an upgrade has replaced.
+class Conventions:
+    """How the nodes of a run write its objects. A new run has the defaults, and ``migrate/`` sets those of older ones.
 
-    The job's first commits still name that digest as their predecessor.
+    Attributes:
+        first_digest: The digest that the first commits name as their predecessor; None for that of this manifest.
+        has_result_checksums: Whether a change names its result by a checksum, and not by the sha256 of its payload.
+        has_payload_checksums: Whether deltas and changes may have a checksum in place of their sha256.
+        has_older_seeds: Whether the launcher must seed scripts with ``gradientmail_older_seeding.py``.
+        has_pulse: Whether the nodes of a job send a heartbeat every few seconds.
+        allows_compaction: Whether all readers know a job that ``gc`` has compacted.
     """
 
-    format: int
-    digest: str
+    first_digest: str | None = None
+    has_result_checksums: bool = True
+    has_payload_checksums: bool = True
+    has_older_seeds: bool = False
+    has_pulse: bool = True
+    allows_compaction: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,8 +219,8 @@ class Manifest:
       missing.
     * ``base``: for each fragment, the parts in which nodes upload the initial parameters after the manifest. Then
       ``parameters`` only stand for these, and no object has their keys. Empty if they were uploaded before.
-    * ``splits_work``: the nodes share a job. Before format 4, the number of the format says so.
-    * ``origin``: only in a job that was upgraded.
+    * ``splits_work``: the nodes share a job.
+    * ``conventions``: stored only in a job that was upgraded.
     * ``is_mlx_adapter``: the creator's module has mlx-lm's names for the tensors that have PEFT's here. Exported files
       get mlx-lm's.
     """
@@ -233,21 +237,17 @@ class Manifest:
     parameters: tuple[Section, ...]
     list_before_get: bool = False
     attribute: str | None = None
-    format: int = FORMAT
+    format: int = NEWEST_FORMAT
     base: tuple[tuple[BasePart, ...], ...] = ()
     splits_work: bool = False
-    origin: Origin | None = None
+    conventions: Conventions = Conventions()
     is_mlx_adapter: bool = False
 
     def encode(self) -> bytes:
-        """Return the manifest as canonical JSON, without the fields that are unused or newer than its format."""
-        fields = asdict(self)
-        if self.format > 1:
-            fields[READABLE_SINCE] = FORMATS[self.format]
-        if self.format < LEAN_FORMAT:
-            del fields["base"], fields["splits_work"]
-        if self.origin is None:
-            del fields["origin"]
+        """Return the manifest as canonical JSON, without the optional fields that it doesn't use."""
+        fields = asdict(self) | {READABLE_SINCE: FORMATS[self.format]}
+        if self.conventions == Conventions():
+            del fields["conventions"]
         if not self.is_mlx_adapter:
             del fields["is_mlx_adapter"]
         return canonical_json(fields)
@@ -624,9 +624,15 @@ def _parse_base_part(fields: Fields) -> BasePart:
     return BasePart(pieces, fields.text("sha256", SHA256), codec)
 
 
-def _parse_origin(fields: Fields) -> Origin:
-    """Parse the format number and the digest of the manifest that an upgrade has replaced."""
-    return Origin(fields.count("format"), fields.text("digest", SHA256))
+def _parse_conventions(fields: Fields) -> Conventions:
+    return Conventions(
+        first_digest=fields.optional_text("first_digest", SHA256),
+        has_result_checksums=fields.flag("has_result_checksums"),
+        has_payload_checksums=fields.flag("has_payload_checksums"),
+        has_older_seeds=fields.flag("has_older_seeds"),
+        has_pulse=fields.flag("has_pulse"),
+        allows_compaction=fields.flag("allows_compaction"),
+    )
 
 
 def parse_manifest(body: bytes) -> Manifest | Rejected:
@@ -639,11 +645,9 @@ def parse_manifest(body: bytes) -> Manifest | Rejected:
         fields = parse_object(body, MAX_MANIFEST_BYTES)
         _check_format(fields)
         guarantee = fields.text("create_guarantee")
-        format_number = fields.count("format")
         if guarantee not in get_args(CreateGuarantee):
             raise InvalidField(f"unknown create guarantee {guarantee[:20]!r}")
 
-        is_lean_or_newer = format_number >= LEAN_FORMAT
         manifest = Manifest(
             run=fields.text("run", HEX),
             node=fields.text("node", longest=64),
@@ -657,10 +661,10 @@ def parse_manifest(body: bytes) -> Manifest | Rejected:
             parameters=_parse_sections(fields, "parameters", 1000),
             list_before_get=fields.flag("list_before_get"),
             attribute=fields.optional_text("attribute"),
-            format=format_number,
-            base=tuple(map(_parse_base_parts, fields.items("base", 1000))) if is_lean_or_newer else (),
-            splits_work=fields.flag("splits_work") if is_lean_or_newer else format_number == STEPS_FORMAT,
-            origin=_parse_origin(fields.object("origin")) if "origin" in fields else None,
+            format=fields.count("format"),
+            base=tuple(map(_parse_base_parts, fields.items("base", 1000))),
+            splits_work=fields.flag("splits_work"),
+            conventions=_parse_conventions(fields.object("conventions")) if "conventions" in fields else Conventions(),
             is_mlx_adapter="is_mlx_adapter" in fields and fields.flag("is_mlx_adapter"),
         )
 

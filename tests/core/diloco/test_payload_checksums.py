@@ -13,7 +13,7 @@ from gradientmail_core.diloco.aggregator.rejected_updates import check_snapshot
 from gradientmail_core.diloco.ledger.collected_snapshots import AcceptedSnapshot
 from gradientmail_core.diloco.rounds.outer_state import OuterState
 from gradientmail_core.protocol.committed_payloads import get_section
-from gradientmail_core.protocol.records import Origin
+from gradientmail_core.protocol.records import Conventions
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors import payload
 from gradientmail_core.tensors.codec_integer import INT2
@@ -29,10 +29,9 @@ class Signer:
 
 
 CASES = {
-    "new": (None, {"format": 12}, True),
-    "secret": (Signer(), {"format": 12}, False),
-    "older": (None, {"format": 11}, False),
-    "upgraded": (None, {"format": 12, "origin": Origin(11, "0" * 64)}, False),
+    "new": (None, {}, True),
+    "secret": (Signer(), {}, False),
+    "older": (None, {"conventions": Conventions(has_payload_checksums=False)}, False),
 }
 
 

@@ -7,6 +7,7 @@ import pytest
 from packaging.version import Version
 
 from gradientmail_core import FactoredGossip, RunMismatch, Session, load_latest
+from gradientmail_core.migrate.older_manifests import is_tape_manifest
 from gradientmail_core.protocol import format_versions
 from gradientmail_core.protocol.records import parse_manifest
 from gradientmail_core.tools.cli.main import run_command
@@ -72,7 +73,7 @@ def test_one_entry_adds_a_format_that_older_versions_explain(monkeypatch):
 @pytest.mark.parametrize("body", [b"", b"[]", b'"closers"', b'{"format": "2"}', b'{"format": 0}', b'{"a": "closers"}'])
 def test_damaged_manifests_are_left_to_the_parser(body):
     format_versions.check_format(body, "s3://bucket/run")
-    assert not format_versions.is_tape_manifest(body)
+    assert not is_tape_manifest(body)
 
 
 def test_later_formats_name_later_versions():

@@ -178,7 +178,7 @@ def test_truncated_records_are_rejected(kind: str) -> None:
 @pytest.mark.parametrize("kind", PARSERS)
 def test_missing_fields_are_rejected(kind: str) -> None:
     raw = json.loads(encoded(EXAMPLES[kind]))
-    for name in raw:
+    for name in raw.keys() - {"readable_since"}:  # only versions that can't read the run look at it
         body = json.dumps({key: value for key, value in raw.items() if key != name}).encode()
         assert PARSERS[kind](body) == Rejected(f"{name} is missing"), name
 

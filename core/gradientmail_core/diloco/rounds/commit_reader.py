@@ -37,7 +37,7 @@ from gradientmail_core.protocol.committed_payloads import get_encoded_section, g
 from gradientmail_core.protocol.copy_records import read_copy_record
 from gradientmail_core.protocol.keys import MissingPayloadKey, parse_blob_round
 from gradientmail_core.protocol.parallel_transfers import PARALLEL_TRANSFERS, run_together, transfer_each
-from gradientmail_core.protocol.records import LEAN_FORMAT, Manifest, Section
+from gradientmail_core.protocol.records import Manifest, Section
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, is_plain_fp32
@@ -451,7 +451,7 @@ def apply_change(
 
 def digest_result(manifest: Manifest, parameters: FlatArray) -> str:
     """Return the checksum or digest that a commit's record stores for the parameters that result from its change."""
-    if (manifest.origin or manifest).format >= LEAN_FORMAT:
+    if manifest.conventions.has_result_checksums:
         return checksum(parameters)
     return digest_parameters(parameters, _find_master_codec(manifest))
 

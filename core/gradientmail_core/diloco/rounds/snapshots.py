@@ -18,7 +18,7 @@ from gradientmail_core.diloco.learner.messages import Snapshot
 from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.protocol.records import CHECKSUM_FORMAT, SnapshotRecord, digest
+from gradientmail_core.protocol.records import SnapshotRecord, digest
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import get_codec
@@ -137,10 +137,9 @@ def uses_checksums(host: Host, run: Run) -> bool:
     """Return whether this node names its deltas and changes by a checksum, which is far quicker than their sha256.
 
     A checksum finds accidents, but not forgeries. So it is for runs without a secret, where whoever can forge a payload
-    can forge its record too. Nodes of formats before 12 don't know it.
+    can forge its record too.
     """
-    manifest = run.manifest
-    return host.signer is None and (manifest.origin or manifest).format >= CHECKSUM_FORMAT
+    return host.signer is None and run.manifest.conventions.has_payload_checksums
 
 
 def list_delta_codecs(settings: DiLoCo) -> tuple[str, ...]:

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from gradientmail_core.compat.tape.converted_mailbox import follow_conversion
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.events import StoreStalled
@@ -22,6 +21,8 @@ from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MeteredMailbox,
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.mailbox.store_info import StoreInfo, SupportsStoreInfo
+from gradientmail_core.migrate.older_manifests import read_older_manifest
+from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.session.runtime.signed_objects import protect_mailbox
@@ -101,7 +102,16 @@ async def run_connected(
     notice = asyncio.get_running_loop().call_later(NOTICE_SECONDS, _report_silence, store.url)
     try:
         timeouts = Timeouts(lease_timeout)
-        host = Host("visitor", secrets.token_hex(8), mailbox, clock, rng, timeouts, lambda event: None)
+        host = Host(
+            "visitor",
+            secrets.token_hex(8),
+            mailbox,
+            clock,
+            rng,
+            timeouts,
+            lambda event: None,
+            read_older_manifest=read_older_manifest,
+        )
         outer = RetryingMailbox(meter, clock, rng, _FailWhenStalled(store.url), _make_policy())
         trainings = StoredTrainings(host, outer, None)
         stage = StoredStage(host)

@@ -13,8 +13,6 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 
 from gradientmail_core.adapters import adapt_model
-from gradientmail_core.compat.tape.converted_mailbox import follow_conversion
-from gradientmail_core.compat.tape.tape_view import read_any_layout
 from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
@@ -25,6 +23,9 @@ from gradientmail_core.inspect.kept_lookup import check_choice, find_final_model
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.migrate.older_manifests import read_older_manifest
+from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
+from gradientmail_core.migrate.tape.tape_view import read_any_layout
 from gradientmail_core.protocol.buffer_records import read_buffers
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import Description
@@ -329,7 +330,12 @@ def open_read_only(
         store, clock, random.Random(0), emit, RetryPolicy(connect_timeout=CONNECT_SECONDS), find_access(store.url)
     )
     try:
-        yield loop, Host(node, "0", mailbox, clock, random.Random(0), Timeouts(), emit)
+        yield (
+            loop,
+            Host(
+                node, "0", mailbox, clock, random.Random(0), Timeouts(), emit, read_older_manifest=read_older_manifest
+            ),
+        )
     finally:
         loop.run(mailbox.close())
         loop.stop()

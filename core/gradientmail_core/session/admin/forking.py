@@ -8,7 +8,6 @@ import zlib
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from gradientmail_core.compat.job_upgrade import convert_sample_orders
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, probe_capabilities
 from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch
@@ -19,6 +18,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.protected import COPIES, PROTECTION
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.migrate.job_upgrade import convert_sample_orders
 from gradientmail_core.protocol.buffer_records import NEWEST_BUFFERS, encode_newest, read_buffers
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
@@ -30,7 +30,7 @@ from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, model_files_key
 from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES, OF_TRAINING, ORDERS
 from gradientmail_core.protocol.parallel_transfers import transfer_each
-from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
+from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Conventions, Section
 from gradientmail_core.protocol.shard_records import MAX_DIVISION_BYTES, division_key, parse_count
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.admin.download import open_all_stages
@@ -199,7 +199,7 @@ class ForkWriter:
             parameters=await self._copy_parameters(),
             base=(),
             format=NEWEST_FORMAT,
-            origin=None,
+            conventions=Conventions(),
             create_guarantee=capabilities.create_guarantee,
             list_before_get=capabilities.needs_listing,
         )

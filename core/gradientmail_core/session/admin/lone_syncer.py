@@ -12,6 +12,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.events import Callback, NodeWaiting, log_event
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.migrate.job_upgrade import upgrade_job
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.runtime.training_thread import next_report
@@ -35,7 +36,7 @@ async def run_syncer(
     :class:`MailboxDenied` or :class:`RunMismatch`.
     """
     host = make_host(node, mailbox, clock or SystemClock(), timeouts or Timeouts(), callbacks)
-    syncer = Node(host, None, role="syncer")
+    syncer = Node(host, None, role="syncer", on_accepted=upgrade_job)
     try:
         if await _finish_unless_stopped(_join_run(host, syncer, stopping), stopping):
             await stopping.wait()

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
-from gradientmail_core.compat.tape.tape_view import find_tape_step
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.diloco.rounds.commit_reader import load_latest_commits
 from gradientmail_core.engine.learner_interface import LearnerInterface
@@ -17,6 +16,8 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.gossip.context import GossipRun
 from gradientmail_core.gossip.node import GossipNode, load_newest_model
 from gradientmail_core.inspect.status_data import count_job_steps
+from gradientmail_core.migrate.job_upgrade import upgrade_job
+from gradientmail_core.migrate.tape.tape_view import find_tape_step
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.tensors.model import FlatArray
 
@@ -27,7 +28,7 @@ def create_node(
     """Return a node for ``algorithm``. Raises :class:`ConfigurationError` for options that it doesn't support."""
     match algorithm:
         case DiLoCo():
-            return Node(host, algorithm, min_nodes=min_nodes, role=role, syncer=syncer)
+            return Node(host, algorithm, min_nodes=min_nodes, role=role, syncer=syncer, on_accepted=upgrade_job)
         case FactoredGossip():
             return GossipNode(host, algorithm, min_nodes=min_nodes, role=role, syncer=syncer)
         case _:

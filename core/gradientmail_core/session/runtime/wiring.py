@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.adapters import framework_of
-from gradientmail_core.compat.tape.converted_mailbox import follow_conversion
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.node_base import NodeBase
 from gradientmail_core.engine.roles import Role
@@ -24,6 +23,8 @@ from gradientmail_core.mailbox.prices import AZURE, BYTES_PER_GB, GCS, OWN_STORE
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.public_access import ALLOW_PUBLIC, check_private
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.migrate.older_manifests import read_older_manifest
+from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
@@ -201,6 +202,7 @@ def make_host(
         incarnation=secrets.token_hex(8),
         mailbox=RetryingMailbox(store, clock, entropy, emit, policy, access, before_write=check_write),
         guard=guard,
+        read_older_manifest=read_older_manifest,
         outer=outer,
         notifier=protected if isinstance(protected, SupportsNotices) else None,
         signer=store if isinstance(store, ProtectedMailbox) else None,

@@ -1,3 +1,5 @@
+import json
+
 import pytest
 
 from gradientmail_core.errors import RunNotFound
@@ -20,6 +22,18 @@ def test_run_of_today_stays_as_it_is(tmp_path, capsys):
     before = read_objects(mailbox)
     migrate(mailbox)
     assert "needs no conversion" in capsys.readouterr().out and read_objects(mailbox) == before
+
+
+@pytest.mark.parametrize("commit", ["a8ce6dc", "ca2b53d0"])
+def test_older_job_is_converted_and_keeps_its_model(commit, tmp_path, capsys):
+    mailbox = unpack(commit, "job-plain", tmp_path) / "run"
+    model = export(mailbox)
+    assert run_command(["migrate", str(mailbox), "--lease-timeout", "1s"]) == 0
+    assert "Converted the job." in capsys.readouterr().out and export(mailbox) == model
+    assert json.loads((mailbox / "manifest.json").read_bytes())["format"] == 13
+    converted = read_objects(mailbox)
+    migrate(mailbox)
+    assert "needs no conversion" in capsys.readouterr().out and read_objects(mailbox) == converted
 
 
 def test_no_run(tmp_path):

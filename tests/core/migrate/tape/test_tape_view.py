@@ -3,9 +3,10 @@ import random
 import pytest
 
 from gradientmail_core import MemoryMailbox, RunMismatch
-from gradientmail_core.compat.tape.tape_view import view_tape_run
 from gradientmail_core.engine.run import Host
 from gradientmail_core.inspect.history import HistoryReader
+from gradientmail_core.migrate.older_manifests import read_older_manifest
+from gradientmail_core.migrate.tape.tape_view import view_tape_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from tests.released.stored_runs import TAPE, read_objects, unpack
 
@@ -14,7 +15,16 @@ async def open_view(clock, objects):
     store = MemoryMailbox()
     for key, body in objects.items():
         await store.put(key, body)
-    host = Host("visitor", "0", store, clock, random.Random(0), Timeouts(), lambda event: None)
+    host = Host(
+        "visitor",
+        "0",
+        store,
+        clock,
+        random.Random(0),
+        Timeouts(),
+        lambda event: None,
+        read_older_manifest=read_older_manifest,
+    )
     return host, await view_tape_run(host)
 
 

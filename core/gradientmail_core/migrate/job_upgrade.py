@@ -23,7 +23,7 @@ from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, find_newer_assignment
 from gradientmail_core.protocol.keys import BLOBS, LIVE, MANIFEST, HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.order_records import ORDERS, agree_on_bytes
-from gradientmail_core.protocol.records import STEPS_FORMAT, Manifest, Origin, digest
+from gradientmail_core.protocol.records import STEPS_FORMAT, Manifest, digest
 from gradientmail_core.protocol.step_sets import NO_STEPS
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.utils.limits import MAX_WHOLE
@@ -35,16 +35,19 @@ SKIPS_FENCES: Final = 7
 """From this format on, nodes skip the fences of their own upgrades. So a fence that stops them needs another mark."""
 
 
-async def upgrade_job(host: Host, found: FoundRun) -> None:
-    """Upgrade a stored job of an earlier format to today's. Does nothing if the run is current, or isn't a job.
+def needs_upgrade(manifest: Manifest) -> bool:
+    """Return whether a run is a job of an earlier format. Other runs keep theirs: no fence stops their nodes."""
+    return manifest.splits_work and manifest.format != NEWEST_FORMAT
 
-    A node calls this while it joins. Afterwards, earlier versions can't open the job any more.
+
+async def upgrade_job(host: Host, found: FoundRun) -> None:
+    """Convert a run to today's format if it :func:`needs_upgrade`. Afterwards, earlier versions can't open it.
 
     Raises:
         RunMismatch: Before any change, if old nodes still work on the job, or if this node has only an invitation.
     """
     manifest = found.manifest
-    if not manifest.splits_work or manifest.format == NEWEST_FORMAT:
+    if not needs_upgrade(manifest):
         return
     running = await _find_running_nodes(host)
     latest = await find_run(host) or found
@@ -64,8 +67,9 @@ async def upgrade_job(host: Host, found: FoundRun) -> None:
     if assignment is not None:
         async for key, body in convert_sample_orders(host, manifest, assignment.job):
             await host.mailbox.put(key, body)
-    origin = manifest.origin or Origin(manifest.format, found.digest)
-    await host.mailbox.put(MANIFEST, replace(manifest, format=NEWEST_FORMAT, origin=origin).encode())
+    # The other conventions stay, because the stored commits and the order of the data depend on them.
+    conventions = replace(manifest.conventions, has_pulse=True, allows_compaction=True)
+    await host.mailbox.put(MANIFEST, replace(manifest, format=NEWEST_FORMAT, conventions=conventions).encode())
 
 
 async def _find_running_nodes(host: Host) -> list[str]:

@@ -8,13 +8,14 @@ import pytest
 
 from gradientmail_core import MailboxDenied, MemoryMailbox, RunMismatch
 from gradientmail_core.algorithms.diloco import parse_diloco
-from gradientmail_core.compat.tape.conversion import convert_run
-from gradientmail_core.compat.tape.converted_mailbox import follow_conversion
-from gradientmail_core.compat.tape.tape_view import view_tape_run
 from gradientmail_core.diloco.rounds.commit_reader import load_latest_commits
 from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.migrate.older_manifests import read_older_manifest
+from gradientmail_core.migrate.tape.conversion import convert_run
+from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
+from gradientmail_core.migrate.tape.tape_view import view_tape_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import digest
 from tests.released.stored_runs import TAPE, read_objects, unpack
@@ -41,7 +42,16 @@ async def make_host(clock, objects):
     store = Store()
     for key, body in objects.items():
         await store.put(key, body)
-    return Host("visitor", "0" * 16, store, clock, random.Random(0), Timeouts(), lambda event: None)
+    return Host(
+        "visitor",
+        "0" * 16,
+        store,
+        clock,
+        random.Random(0),
+        Timeouts(),
+        lambda event: None,
+        read_older_manifest=read_older_manifest,
+    )
 
 
 async def convert(host):

@@ -9,8 +9,8 @@ from typing import Final
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper, list_all
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.protected import ProtectedMailbox
+from gradientmail_core.migrate.older_manifests import is_tape_manifest
 from gradientmail_core.protocol.create_once import bounded_get
-from gradientmail_core.protocol.format_versions import is_tape_manifest
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES
 

@@ -3,7 +3,7 @@ import shutil
 import pytest
 
 from gradientmail_core import MemoryMailbox, MeteredMailbox, load_latest
-from gradientmail_core.compat.tape.converted_mailbox import follow_conversion
+from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from tests.released import program
 from tests.released.stored_runs import EXPORTS, TAPE, export, migrate, unpack
 

@@ -10,15 +10,16 @@ import pytest
 
 from gradientmail_core import MailboxDenied, MemoryMailbox, RunMismatch
 from gradientmail_core.adapters.data.epoch_order import decode_orders
-from gradientmail_core.compat.job_upgrade import convert_sample_orders, upgrade_job
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.migrate.job_upgrade import convert_sample_orders, upgrade_job
+from gradientmail_core.migrate.older_manifests import read_older_manifest
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job, find_newer_assignment
 from gradientmail_core.protocol.keys import HeartbeatKey, SnapshotKey, blob_key
 from gradientmail_core.protocol.order_records import agree_on_bytes
 from gradientmail_core.session.runtime.signed_objects import protect_mailbox
-from tests.core.compat.tape.test_conversion import read_all
+from tests.core.migrate.tape.test_conversion import read_all
 from tests.released.program import SECRET
 from tests.released.stored_runs import read_objects, unpack
 
@@ -49,7 +50,16 @@ def open_job(clock, tmp_path):
         mailbox = protect_mailbox(store, secret, clock, print)
         for key, body in read_objects(unpack(commit, "job-plain", tmp_path) / "run").items():
             await mailbox.create(key, body)
-        return Host("new", "0" * 16, mailbox, clock, random.Random(0), Timeouts(), lambda event: None)
+        return Host(
+            "new",
+            "0" * 16,
+            mailbox,
+            clock,
+            random.Random(0),
+            Timeouts(),
+            lambda event: None,
+            read_older_manifest=read_older_manifest,
+        )
 
     return open_job
 

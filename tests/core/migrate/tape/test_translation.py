@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradientmail_core.compat.tape import translation
+from gradientmail_core.migrate.tape import translation
 from gradientmail_core.protocol.records import RoundRecord, parse_round
 from gradientmail_core.protocol.strict_json import canonical_json
 from tests.released.stored_runs import TAPE, unpack
