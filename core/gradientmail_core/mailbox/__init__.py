@@ -18,7 +18,7 @@ needs less: a provider that speaks S3 needs only an entry in ``urls.S3_URL_PARSE
 1. ``store_workarounds.py``, only for a store that lacks a guarantee: :class:`ReadBackMailbox` or
    :class:`SingleWriterMailbox`, and then :class:`ListBeforeReadMailbox`.
 2. :class:`RetryingMailbox` sets deadlines, and repeats failed requests.
-3. With a secret, ``ProtectedMailbox`` signs and encrypts. Without a secret, ``ConvertedMailbox`` in ``compat/tape/``
+3. With a secret, ``ProtectedMailbox`` signs and encrypts. Without a secret, ``ConvertedMailbox`` in ``migrate/tape/``
    redirects to a migrated run, if there is one.
 4. :class:`MeteredMailbox` counts requests and bytes.
 5. ``NestedMailbox`` adds a folder to each key, only for a stage (a further run in the same mailbox).

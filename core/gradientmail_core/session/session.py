@@ -26,7 +26,6 @@ from gradientmail_core.adapters.objects.script_object import list_script_objects
 from gradientmail_core.adapters.torch.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.compat.tape.translation import translate_session_state
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
@@ -35,6 +34,7 @@ from gradientmail_core.events import Callback, Event, SettingsAdopted
 from gradientmail_core.job.checks import SplitWorkHint, choose_splitting, find_obstacle
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.migrate.tape.translation import translate_session_state
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts

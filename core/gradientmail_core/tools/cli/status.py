@@ -10,12 +10,12 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.live import Live
 
-from gradientmail_core.compat.tape.tape_view import read_any_layout, view_tape_run
 from gradientmail_core.errors import DirectoryNotFound, MailboxDenied, MailboxUnavailable, RunNotFound
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status_data import RunStatus, format_age, read_status
 from gradientmail_core.inspect.store_clock import observe_clock_offset
+from gradientmail_core.migrate.tape.tape_view import read_any_layout, view_tape_run
 from gradientmail_core.session.admin.command_connection import Connection, run_connected
 from gradientmail_core.session.admin.training_list import ListedTraining, list_trainings
 from gradientmail_core.tools.cli.live_view import render_report
