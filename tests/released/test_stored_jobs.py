@@ -54,7 +54,14 @@ def test_stored_job_is_finished(commit, trainer, checkpoint, tmp_path):
     changed = {
         "format": 13,
         "readable_since": "0.11.0",
-        "origin": {"format": old["format"], "digest": digest(manifest)},
+        "conventions": {
+            "first_digest": digest(manifest),
+            "has_result_checksums": old["format"] >= 4,
+            "has_payload_checksums": old["format"] >= 12,
+            "has_older_seeds": old["format"] < 11,
+            "has_pulse": True,
+            "allows_compaction": True,
+        },
     }
     assert new == {"base": [], "splits_work": True} | old | changed
 

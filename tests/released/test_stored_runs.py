@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 import gradientmail_core as gm
 from gradientmail_core import events
 from gradientmail_core.algorithms import stored_precision
-from gradientmail_core.protocol import format_versions
+from gradientmail_core.migrate import older_manifests
 from gradientmail_core.protocol.format_versions import FORMATS
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.tools.cli.main import run_command
@@ -136,6 +136,6 @@ def test_stored_fields_have_not_changed(number):
 
 
 def test_formats_and_commits_are_documented():
-    history = format_versions.__doc__
+    history = older_manifests.__doc__
     assert [int(number) for number in re.findall(r"^\* (\d+)[ :]", history, re.MULTILINE)] == list(FORMATS)
     assert all(commit in history for commit, _ in EXPORTS)
