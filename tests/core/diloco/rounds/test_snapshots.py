@@ -76,7 +76,7 @@ def test_record_describes_training() -> None:
     assert (record.step_seconds, record.early, record.codec) == (0.25, True, "F32")
     assert own.digest == digest(record.encode())
     payload = parse_payload(own.body, LAYOUT, get_codec("F32"))
-    assert not isinstance(payload, Malformed) and record.data == payload.sha256
+    assert not isinstance(payload, Malformed) and payload.has_digest(record.data)
 
 
 def test_equal_values_differ_by_record_only() -> None:
