@@ -2,6 +2,6 @@
 
 * ``cli``: one file for each subcommand. Read ``cli/main.py`` first.
 * ``compare``: checks that a user's script trains the same model when it is shared.
+* ``plan``: calculates a job's time and price.
 * ``selftest``: checks this machine's device.
-* ``sim``: simulates whole runs with faults, on virtual time.
 """

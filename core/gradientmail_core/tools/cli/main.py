@@ -30,7 +30,6 @@ COMMANDS: Final = {
     "syncer": ("syncer:merge_for_run", "Merge for a run on a machine that doesn't train."),
     "invite": ("members:invite_member", "Let somebody train in your run without its secret."),
     "expel": ("members:expel_member", "Expel a member that you invited."),
-    "simulate": ("simulate:simulate", "Simulate a run, or test the protocol with random faults."),
 }
 """Each subcommand's ``module:function`` in this package, and its line in ``--help``, in that list's order.
 

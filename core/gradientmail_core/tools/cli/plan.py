@@ -39,16 +39,9 @@ from gradientmail_core.tools.cli.shared_options import (
     quantity,
 )
 from gradientmail_core.tools.console import console, write_json
-from gradientmail_core.tools.sim.forecast import Forecast, Rhythm, forecast_budget_limit, forecast_job
-from gradientmail_core.tools.sim.processor_speed import measure_slowdown
-from gradientmail_core.tools.sim.settings_search import (
-    INTERVAL_TOLERANCE,
-    LATENCIES,
-    LEAST_USEFUL_SHARE,
-    USUAL_LATENCY,
-    PlanRequest,
-    make_code,
-)
+from gradientmail_core.tools.plan.forecast import Forecast, Rhythm, forecast_budget_limit, forecast_job
+from gradientmail_core.tools.plan.processor import measure_slowdown
+from gradientmail_core.tools.plan.request import LATENCIES, USUAL_LATENCY, PlanRequest, make_code
 from gradientmail_core.utils.clock import SystemClock
 from gradientmail_core.utils.number_formatting import format_bytes, format_count
 from gradientmail_core.utils.units import SECONDS_PER_DAY, parse_budget, parse_count, parse_traffic_price
@@ -60,6 +53,10 @@ MEASURED_BYTES: Final = 8 * 2**20
 SHORTEST_COMPARED_SECONDS: Final = 3600.0
 """A shorter training gets no table of merge intervals, because its figures are per day."""
 FEW_MERGES: Final = 10
+LEAST_USEFUL_SHARE: Final = 0.95
+"""A plan blames crashes if they leave less of a machine's time."""
+INTERVAL_TOLERANCE: Final = 1.25
+"""A plan warns if the interval exceeds ``LONGEST_INTERVAL`` by this factor."""
 LONG_LEAVING_SHARE: Final = 0.2
 """If leaving takes a larger share of the time, the plan states the size that it assumes for the initial model.
 
@@ -73,15 +70,11 @@ MAX_PLANNED_STEPS = 10**9
 
 
 def check_request(request: PlanRequest) -> None:
-    """Raise :class:`ConfigurationError` if a flag of ``gradientmail plan`` is out of range, or lacks its partner.
-
-    With a typo in a number, the simulation could take hours.
-    """
+    """Raise :class:`ConfigurationError` if a flag of ``gradientmail plan`` is out of range, or lacks its partner."""
     ranges = (
         ("--parameters", request.parameters, 1, MAX_PLANNED_PARAMETERS, ""),
         ("--nodes", request.nodes, 2, MAX_PARTICIPANTS, ""),
         ("--steps", request.steps, 1, MAX_PLANNED_STEPS, ""),
-        ("--tokens", request.tokens, 1, 10**9, ""),
         ("--step-seconds", request.step_seconds, 0.001, 3600, " s"),
         ("--bandwidth", request.bandwidth * 8 / 1e6, 0.1, 10**6, " Mbit/s"),
         ("--latency", request.latency, 0.0001, 10, " s"),
@@ -152,7 +145,6 @@ def plan_run(
     steps: Count = 20_000,
     eval_every: Count | None = None,
     eval_seconds: Duration | None = None,
-    tokens: Count = 1024,
     cpu: Annotated[bool, Parameter(negative="")] = False,
     store: Store = BY_NAME["s3"],
     measure: Annotated[str | None, Parameter(metavar="URL")] = None,
@@ -166,7 +158,7 @@ def plan_run(
 ) -> None:
     """Tell how much sooner more machines finish, and what they cost.
 
-    Simulates your training with split_work=True, from joining to the last merge. Takes up to a minute.
+    Estimates your training with split_work=True, from joining to the last merge.
 
     Example: `gradientmail plan --parameters 1.5B --steps 5000 --bandwidth 1Gbit --step-seconds 2`
 
@@ -185,7 +177,6 @@ def plan_run(
         steps: Optimizer steps of the whole training, as on one machine. The machines share them.
         eval_every: Steps between two evaluations.
         eval_seconds: Duration of an evaluation on one machine.
-        tokens: Tokens in each step of a machine.
         cpu: The machines train on processors like this computer's, so merging takes time from training.
         store: Whose prices count: s3, r2, gcs, azure, b2, hf, other, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
@@ -217,7 +208,6 @@ def plan_run(
         write_latency=write_latency or default_write_latency,
         step_seconds=step_seconds,
         steps=steps,
-        tokens=tokens,
         mtbf=mtbf,
         down=down,
         prices=store,
@@ -234,8 +224,7 @@ def plan_run(
         request = asyncio.run(_measure_connection(request, measure))
     request = replace(request, prices=request.prices.with_provider(*provider_prices))
 
-    with console.status("simulating the start and the end"):
-        forecast = forecast_job(request)
+    forecast = forecast_job(request)
     estimates = forecast.rhythms
     chosen = estimates[0]  # the merge interval that the run would choose
 
@@ -340,7 +329,7 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         f"have joined, and {format_time(forecast.leaving_seconds)} for the last merge and for leaving.",
         f"The model is merged {count_of(merges, 'time')}. {_describe_capacity(forecast)} So {nodes} machines are worth "
         f"about {forecast.speed_up:.1f}{slower_note}.",
-        "The time is simulated.",
+        "The time is an estimate.",
         f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
         f"It sends {format_bytes(forecast.bytes_up)} and receives {format_bytes(forecast.bytes_down)}. {provider_note}",
@@ -379,8 +368,6 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         lines.append("Merging is timed for this computer's processor. If the machines differ, plan on one of them.")
     if request.max_cost is not None and chosen.dollars > request.max_cost:
         lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
-    if nodes > forecast.simulated_nodes:
-        lines.append(f"Simulated with {forecast.simulated_nodes} machines, and extrapolated to {nodes}.")
     return lines
 
 

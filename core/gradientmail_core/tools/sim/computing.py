@@ -5,31 +5,12 @@ from typing import Final, TypeVar
 
 from gradientmail_core.diloco.aggregator.commit_builder import AggregationResult
 from gradientmail_core.diloco.rounds.snapshots import EncodedSnapshot
+from gradientmail_core.tools.plan.processor import ENCODE_SECONDS, MERGE_SECONDS, PASS_SECONDS
 from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 
 T = TypeVar("T")
 
-# Seconds for each parameter on one core, as measured by benchmarks/round_arithmetic.py.
-MERGE_SECONDS = 4.5e-9  # to merge, take the outer step and encode the change
-ENCODE_SECONDS = 1.2e-9  # to encode a delta
-PASS_SECONDS = 0.5e-9  # for any other pass, such as a digest
 _SECONDS_BY_RESULT: Final = {AggregationResult: MERGE_SECONDS, EncodedSnapshot: ENCODE_SECONDS}
-
-
-def estimate_work_seconds(parameters: float, nodes: int, fragments: int) -> float:
-    """Estimate the processor seconds that one merge of the whole model costs the node that aggregates most.
-
-    Args:
-        parameters: The size of the model.
-        nodes: How many nodes take part. They share the work of aggregating.
-        fragments: The number of parts of the model that are merged separately.
-    """
-    own_fragments = -(-fragments // nodes)  # rounded up
-    own_share = own_fragments / fragments
-    # The node checks each delta of its own fragments, and makes two passes for their commits. For another fragment, it
-    # packs its delta, and makes three passes for the commit.
-    passes = own_share * (nodes + 2) + (1 - own_share) * 4
-    return parameters * (ENCODE_SECONDS + own_share * MERGE_SECONDS + passes * PASS_SECONDS)
 
 
 class ComputingClock(VirtualClock):

@@ -11,29 +11,22 @@ from statistics import fmean
 from typing import Final
 
 from gradientmail_core.algorithms.default_codec import count_bytes
+from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.protocol.base_parts import SMALL_SHARE
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import BASE
 from gradientmail_core.protocol.records import RoundRecord
+from gradientmail_core.tools.plan.processor import ALIGN_COPIES, COPY_SECONDS, HOST_COPY_SECONDS
+from gradientmail_core.tools.plan.request import PlanRequest
 from gradientmail_core.tools.sim.computing import ComputingClock
 from gradientmail_core.tools.sim.fleet import SCALED_ELEMENTS, Fleet, FleetRun, ScaledModel
 from gradientmail_core.tools.sim.node import SimulatedNode, StridingLearner, ToyModel, wait_until_done
-from gradientmail_core.tools.sim.processor_speed import COPY_SECONDS
+from gradientmail_core.tools.sim.settings_search import make_fleet
 from gradientmail_core.tools.sim.store import SimulatedStore, Traffic
 from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
-ALIGN_COPIES: Final = 3.7
-"""The time that a merge takes from the training thread, in copies of the parameters.
-
-See ``benchmarks/adapter_merge.py``.
-"""
-HOST_COPY_SECONDS: Final = 0.54e-9
-"""The assumed seconds to copy an fp32 value on a machine with a GPU, whose processor a plan can't measure.
-
-Three processors took 0.18, 0.54 and 1.2 ns.
-"""
 REQUEST_SECONDS: Final = 2e-3
 """The processor time of a request to S3."""
 REST_SHARE: Final = 0.1
@@ -68,6 +61,28 @@ class JobTiming:
     interval: float
     pause_seconds: float
     training_traffic: Traffic
+
+
+def make_job_fleet(request: PlanRequest, settings: DiLoCo) -> Fleet:
+    """Describe a simulation of the planned job, with all its nodes and fragments and without a time limit."""
+    fleet = make_fleet(
+        settings,
+        nodes=request.nodes,
+        parameters=request.parameters,
+        bandwidth=request.bandwidth,
+        latency=request.latency,
+        write_latency=request.write_latency or 0.0,
+        step_seconds=request.step_seconds,
+        seconds=math.inf,
+    )
+    return replace(
+        fleet,
+        prices=request.prices,
+        jitter=0.02,
+        trains_on_cpu=request.trains_on_cpu,
+        slowdown=request.slowdown,
+        copy_share=request.copy_share,
+    )
 
 
 def time_job(fleet: Fleet, strides: int, initial_bits: float = 32.0) -> JobTiming:

@@ -12,8 +12,8 @@ from gradientmail_core.algorithms.job_rhythm import find_usual_interval
 from gradientmail_core.algorithms.merge_interval import choose_lone_interval, count_busy_seconds
 from gradientmail_core.diloco.aggregator.full_copy_upload import JOINING_CHANGES
 from gradientmail_core.diloco.rounds.merge_cost import MergeCost
-from gradientmail_core.tools.sim.computing import estimate_work_seconds
-from gradientmail_core.tools.sim.settings_search import PlanRequest
+from gradientmail_core.tools.plan.processor import estimate_work_seconds
+from gradientmail_core.tools.plan.request import PlanRequest
 
 MOMENTS: Final = 20
 """Estimates are means over this many evenly spaced moments of the job, at each of which a machine may be lost."""

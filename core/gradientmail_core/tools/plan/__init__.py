@@ -1,0 +1,1 @@
+"""Calculates the time and the price of a shared job, for ``gradientmail plan``. Read ``forecast.py`` first."""
