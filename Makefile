@@ -58,7 +58,7 @@ bench-finetune: venv-dev  ## Measure the time to finish real fine-tunes; continu
 	$(RUN) -m benchmarks.finetune $(if $(DATA),--data '$(DATA)') $(ARGS)
 
 simulate: venv-dev  ## Simulate random runs with faults and check the protocol's invariants. Options: SEEDS=1000 JSON=FILE.
-	$(RUN) -m gradientmail_core.tools.sim --seeds $(or $(SEEDS),1000) $(json) $(ARGS)
+	$(RUN) -m tests.simulator --seeds $(or $(SEEDS),1000) $(json) $(ARGS)
 
 docs: venv-docs  ## Build the documentation in build/site.
 	PYTHONPATH=core:. NO_MKDOCS_2_WARNING=1 $(RUN) -m mkdocs build --quiet

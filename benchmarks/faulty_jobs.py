@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
-from gradientmail_core.tools.sim.fleet import Fleet
-from gradientmail_core.tools.sim.job_timing import _JobRun
-from gradientmail_core.tools.sim.node import SimulatedNode, TrainedStep
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop, run_virtually
+from tests.simulator.fleet import Fleet
+from tests.simulator.job_timing import _JobRun
+from tests.simulator.node import SimulatedNode, TrainedStep
+from tests.simulator.virtual_time import VirtualLoop, run_virtually
 
 Trouble: TypeAlias = Literal["none", "crash", "hang", "slow"]
 SLOW_FACTOR: Final = 20

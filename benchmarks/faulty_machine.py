@@ -29,9 +29,9 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.tensors.error_feedback import RESET_REASONS
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel, TrainedStep
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.node import SimulatedNode, ToyModel, TrainedStep
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 RATE = 1e-2
 TOKENS = 2000

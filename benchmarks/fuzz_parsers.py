@@ -64,9 +64,9 @@ from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import CODECS, get_codec
 from gradientmail_core.tensors.payload import Malformed, is_complete, parse_payload, read_metadata
 from gradientmail_core.tensors.zstd_compression import decompress_if_needed
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 MAX_SECONDS = 0.05
 MAX_INPUT_BYTES = 2**16

@@ -17,14 +17,14 @@ from gradientmail_core.mailbox.prices import R2
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import parse_commit_round
-from gradientmail_core.tools.sim.fleet import Fleet, FleetRun
-from gradientmail_core.tools.sim.forecast import make_job_fleet
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.scenario import Preempt
-from gradientmail_core.tools.sim.settings_search import PlanRequest
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.stored_run import read_manifest
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from gradientmail_core.tools.plan.request import PlanRequest
+from tests.simulator.fleet import Fleet, FleetRun
+from tests.simulator.job_timing import make_job_fleet
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.scenario import Preempt
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.stored_run import read_manifest
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 JOBS = {
     "fast-link": PlanRequest(40_000_000, 4, 1e9 / 8, step_seconds=5.0, steps=320, prices=R2),

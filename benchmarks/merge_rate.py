@@ -10,10 +10,10 @@ from gradientmail_core import DiLoCo
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.diloco.rounds.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import R2, S3
-from gradientmail_core.tools.sim.computing import estimate_work_seconds
-from gradientmail_core.tools.sim.forecast import forecast_job, make_job_fleet
-from gradientmail_core.tools.sim.job_timing import JobTiming, time_job
-from gradientmail_core.tools.sim.settings_search import LATENCIES, PlanRequest
+from gradientmail_core.tools.plan.forecast import forecast_job
+from gradientmail_core.tools.plan.processor import estimate_work_seconds
+from gradientmail_core.tools.plan.request import LATENCIES, PlanRequest
+from tests.simulator.job_timing import JobTiming, make_job_fleet, time_job
 
 
 def make_job(parameters: float, nodes: int, megabits: float, step_seconds: float, steps: int) -> PlanRequest:

@@ -9,10 +9,10 @@ from dataclasses import replace
 
 from benchmarks.merge_rate import make_job
 from gradientmail_core import DiLoCo
-from gradientmail_core.tools.sim.forecast import forecast_job, make_job_fleet
-from gradientmail_core.tools.sim.job_timing import JobTiming, time_job
-from gradientmail_core.tools.sim.scenario import Kill
-from gradientmail_core.tools.sim.settings_search import PlanRequest
+from gradientmail_core.tools.plan.forecast import forecast_job
+from gradientmail_core.tools.plan.request import PlanRequest
+from tests.simulator.job_timing import JobTiming, make_job_fleet, time_job
+from tests.simulator.scenario import Kill
 
 JOBS = {
     "lora": replace(make_job(40e6, 2, 100, 10.0, 120), mtbf=400.0, dtype="F32", is_lora=True),

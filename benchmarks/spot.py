@@ -10,9 +10,9 @@ import json
 from pathlib import Path
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.tools.sim.fleet import Fleet, run_fleet
-from gradientmail_core.tools.sim.scenario import Fault, Kill, Preempt
-from gradientmail_core.tools.sim.store import NetworkConditions
+from tests.simulator.fleet import Fleet, run_fleet
+from tests.simulator.scenario import Fault, Kill, Preempt
+from tests.simulator.store import NetworkConditions
 
 WARNINGS = (30.0, 0.0)
 

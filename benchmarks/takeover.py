@@ -12,8 +12,8 @@ from itertools import product
 from benchmarks.faulty_jobs import Trouble, explain_seconds, time_replacements, time_trouble
 from gradientmail_core import DiLoCo
 from gradientmail_core.mailbox.prices import R2
-from gradientmail_core.tools.sim.fleet import Fleet
-from gradientmail_core.tools.sim.settings_search import make_fleet
+from tests.simulator.fleet import Fleet
+from tests.simulator.settings_search import make_fleet
 
 TROUBLES: tuple[Trouble, ...] = ("crash", "hang", "slow")
 

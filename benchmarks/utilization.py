@@ -34,9 +34,9 @@ from gradientmail_core.events import Event, GossipRoundFinished
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 PARAMETERS = 1.5e9
 NODES = 8

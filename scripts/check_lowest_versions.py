@@ -23,10 +23,10 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from gradientmail_core.mailbox.urls import Backend
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from scripts.install_environment import torch_pin
 from scripts.pin_requirements import extra_requirements, marker_applies
 from tests.core.mailbox import servers
+from tests.simulator.stored_run import read_commit_log
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]

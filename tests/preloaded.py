@@ -9,7 +9,7 @@ import sys
 MODULES = ["torch.distributed.run", "torch.distributed.fsdp", "gradientmail_lightning", "gradientmail_hf"]
 MODULES += ["adlfs", "s3fs"]  # a Lightning trainer imports them, which takes longer than its training
 MODULES += [f"transformers.models.{name}.modeling_{name}" for name in ("gpt2", "llama")]
-MODULES += ["pytorch_lightning", "torch.profiler", "gradientmail_core.tools.sim.node", "pytest", "tests.forked_python"]
+MODULES += ["pytorch_lightning", "torch.profiler", "tests.simulator.node", "pytest", "tests.forked_python"]
 
 sys.dont_write_bytecode = False  # see conftest.py
 gc.disable()  # imports leave hardly any garbage

@@ -19,8 +19,8 @@ from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.admin.lone_syncer import run_syncer
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.stored_run import read_manifest
+from tests.simulator.node import ToyModel
+from tests.simulator.stored_run import read_manifest
 
 SETTINGS = gm.DiLoCo(sync_every=4, fragments=1, quorum_size=1, grace_seconds=0.05, follow=False)
 LEASE_SECONDS = 1.5

@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop, run_virtually
+from tests.simulator.virtual_time import VirtualLoop, run_virtually
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -39,11 +39,11 @@ from gradientmail_core.protocol.job_records import Job as SharedSteps
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.computing import ComputingClock
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel, TrainedStep, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore, Traffic
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.computing import ComputingClock
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.node import SimulatedNode, ToyModel, TrainedStep, wait_until_done
+from tests.simulator.store import NetworkConditions, SimulatedStore, Traffic
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 SPEED_SPREAD: Final = 0.01  # machines of one type differ in speed by about this share
 PUBLISHED_ROUNDS: Final = 10

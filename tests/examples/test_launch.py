@@ -17,9 +17,9 @@ import yaml
 from gradientmail_core.hosts.options.settings import parse_hosts
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.tools.cli.main import _pack_command, build_app
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from gradientmail_core.utils.units import parse_seconds
 from tests.examples.slurm import can_start, run, slurm
+from tests.simulator.stored_run import read_commit_log
 from tests.test_packaging import find_python
 
 LAUNCH = Path(__file__).parents[2] / "examples" / "launch"
@@ -27,7 +27,7 @@ LAUNCH = Path(__file__).parents[2] / "examples" / "launch"
 SMALL_TRAINING = """
 import os, time
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 settings = gm.DiLoCo(sync_every=20)
 mailbox = os.environ["GRADIENTMAIL_MAILBOX"]

@@ -15,8 +15,8 @@ import pytest
 
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.keys import HeartbeatKey, commit_key, parse_live_key
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from tests.examples.test_examples import ENVIRONMENT, EXAMPLES, SEVERAL_PROCESSES, UNCHANGED, name_mailbox
+from tests.simulator.stored_run import read_commit_log
 
 POLL_SECONDS = 0.05
 NODE_ENVIRONMENT = {**ENVIRONMENT, "LT_DEVICES": "1", "GRADIENTMAIL_MIN_NODES": "2"}

@@ -16,8 +16,8 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.events import NodePreempted
 from gradientmail_core.mailbox import DirectoryMailbox
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from gradientmail_lightning.internals import interruptible_waits
+from tests.simulator.stored_run import read_commit_log
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="no SIGTERM")
 

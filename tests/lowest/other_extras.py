@@ -11,8 +11,8 @@ from gradientmail_core.mailbox.objectstore.fsspec import FsspecTransport, open_f
 from gradientmail_core.mailbox.objectstore.object_mailbox import ObjectMailbox
 from gradientmail_core.sinks import OpenTelemetry, TensorBoard
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.mailbox.objectstore.scripted import Reply, in_turn, scripted
+from tests.simulator.node import ToyModel
 
 options = {"secret": "correct horse battery", "encrypt": True, "callbacks": [TensorBoard("curves"), OpenTelemetry()]}
 with Session(ToyModel(), mailbox=MemoryMailbox(), algorithm=DiLoCo(sync_every=2), **options) as session:  # type: ignore[arg-type]  # a session's arguments

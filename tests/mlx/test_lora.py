@@ -17,9 +17,9 @@ from mlx_lm.utils import load
 
 import gradientmail_core as gm
 from gradientmail_core.mailbox import DirectoryMailbox
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from gradientmail_mlx import lora, train
 from tests.mlx.bases import command
+from tests.simulator.stored_run import read_commit_log
 
 
 def run(tmp_path):

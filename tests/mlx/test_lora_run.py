@@ -20,10 +20,10 @@ from gradientmail_core.adapters.mlx.model import MlxModel
 from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
-from gradientmail_core.tools.sim.stored_run import read_commit_log, read_manifest
 from gradientmail_core.utils.clock import SystemClock
 from tests.forked_python import ForkedPython
 from tests.mlx.bases import command
+from tests.simulator.stored_run import read_commit_log, read_manifest
 
 ROOT = Path(__file__).parents[2]
 SETTINGS = ["--sync-every", "4", "--fragments", "2", "--overlap-steps", "0", "--quorum-size", "2", "--min-nodes", "2"]

@@ -19,8 +19,8 @@ pytest.importorskip("mlx.core", reason="mlx has no wheel for this platform")
 pytest.importorskip("mlx_lm", reason="mlx-lm is not installed")
 
 from gradientmail_core.mailbox import DirectoryMailbox
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
 from tests.forked_python import ForkedPython
+from tests.simulator.stored_run import find_broken_links, read_commit_log
 
 ROOT = Path(__file__).parents[2]
 

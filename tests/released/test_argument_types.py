@@ -11,10 +11,10 @@ import gradientmail_core as gm
 from gradientmail_core import mailbox as stores
 from gradientmail_core.session.admin.download import download_model
 from gradientmail_core.session.trainings.stage import Stage
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.clock import SystemClock
 from gradientmail_hf.accelerate import SharedLoop
 from tests.released import job_program
+from tests.simulator.node import ToyModel
 
 STEPS = 2
 SECRET = "the secret of a short job"

@@ -8,7 +8,7 @@ import numpy as np
 
 import gradientmail_core as gm
 from gradientmail_core.events import GossipRoundFinished
-from gradientmail_core.tools.sim.gossip_node import NoisyQuadratic
+from tests.simulator.gossip_node import NoisyQuadratic
 
 SETTINGS = gm.FactoredGossip(sync_every=10, fragments=2, mix2=gm.Pair(), timeout=2.0)
 LEASE_SECONDS = 3.0

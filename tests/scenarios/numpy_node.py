@@ -13,7 +13,7 @@ import zlib
 import numpy as np
 
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 LEASE_SECONDS = 6.0
 

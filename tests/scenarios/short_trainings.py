@@ -20,7 +20,7 @@ from pathlib import Path
 
 import gradientmail_core as gm
 from gradientmail_core.events import SessionSummary
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 NODES = ("a", "b")
 STEP_SECONDS = 0.005

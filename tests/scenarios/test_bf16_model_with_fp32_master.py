@@ -13,11 +13,11 @@ from gradientmail_core.diloco.learner import aligner
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import Place
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import ToyModel, wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.tests.committed_parameters import read_committed_parameters
+from tests.simulator.virtual_time import VirtualLoop
 from tests.virtual import in_virtual_time
 
 UPDATES, UPDATE, STEPS = 200, 1e-4, 2

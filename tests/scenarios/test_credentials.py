@@ -11,8 +11,8 @@ from gradientmail_core.errors import GradientMailError
 from gradientmail_core.events import Event, log_event
 from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.mailbox.servers import ACCESS_KEY, SECRET_KEY, S3Server, client
+from tests.simulator.node import ToyModel
 
 WRONG_SECRET = "a-secret-that-is-not-the-stores"
 UNKNOWN_KEY = "AKIDUNKNOWNTOTHESTORE"

@@ -17,12 +17,12 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Body, CreateOutcome
 from gradientmail_core.protocol.commit_log import commit_round
 from gradientmail_core.protocol.keys import parse_blob_round
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, create_test_run, make_latest_commit, make_next_record
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import SimulatedNode, ToyModel, wait_until_done
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.stored_run import find_broken_links, read_commit_log
+from tests.simulator.tests.committed_parameters import read_committed_parameters
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 FAST = replace(SETTINGS, grace_seconds=0.3)

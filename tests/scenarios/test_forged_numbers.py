@@ -12,14 +12,14 @@ from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.protocol.commit_log import commit_round
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState, SnapshotKey, parse_live_key
 from gradientmail_core.protocol.records import RoundRecord, digest
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log, read_manifest
 from tests.core.engine.parts import (
     INCARNATION,
     Place,
     create_test_run,
     make_snapshot_body,
 )
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.stored_run import read_commit_log, read_manifest
 
 SETTINGS = DiLoCo(sync_every=20, fragments=1, delta_codec="F32")
 LONGEST_INTERVAL = 2 * SETTINGS.longest_interval

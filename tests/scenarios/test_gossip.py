@@ -18,12 +18,12 @@ from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, HeavyBall, Nesterov
 from gradientmail_core.gossip.learner import GossipLearner, MixedGradients, MixedStart, Rejoin
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.tools.sim.gossip_node import NoisyQuadratic, SimulatedGossipNode
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.store import SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from tests.core.algorithms.mixing_theory import contraction_factor, mixing_matrix
 from tests.forked_python import ForkedPython
+from tests.simulator.gossip_node import NoisyQuadratic, SimulatedGossipNode
+from tests.simulator.node import SimulatedNode
+from tests.simulator.store import SimulatedStore
+from tests.simulator.virtual_time import VirtualClock
 from tests.virtual import in_virtual_time
 
 SCRIPT = Path(__file__).with_name("gossip_node.py")

@@ -13,8 +13,8 @@ from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.payload import Malformed, encode_payload, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec
 from gradientmail_core.tensors.zstd_compression import compress, decompress
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.engine.parts import make_run
+from tests.simulator.node import ToyModel
 
 
 def test_huge_vocabulary_is_divided() -> None:

@@ -5,10 +5,10 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.diloco.rounds.snapshots import EncodedSnapshot
 from gradientmail_core.mailbox.memory import MemoryMailbox
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, run_virtually
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualClock, run_virtually
 
 
 class SlowEncoding(VirtualClock):

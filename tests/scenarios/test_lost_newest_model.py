@@ -7,9 +7,9 @@ from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import BLOBS, blob_prefix, parse_blob_round
 from gradientmail_core.session.runtime.nodes import download_parameters
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualClock
 
 
 @pytest.mark.parametrize("kind", ["diloco", "job", "gossip"])

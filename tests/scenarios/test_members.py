@@ -27,9 +27,9 @@ from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.session.admin.command_connection import run_connected
 from gradientmail_core.session.admin.members import invite
 from gradientmail_core.session.runtime.signed_objects import RUN_CONTENTS
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from gradientmail_core.utils.clock import SystemClock
+from tests.simulator.node import ToyModel
+from tests.simulator.stored_run import read_commit_log
 
 SECRET = "correct horse battery"
 RECORD = "commits/000000/0000000001-0"

@@ -25,8 +25,8 @@ from gradientmail_core.protocol import commit_log
 from gradientmail_core.protocol.create_once import AlreadyExists, Created, CreateResult, create_once
 from gradientmail_core.protocol.keys import HeartbeatKey, commit_key, parse_blob_round
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
-from gradientmail_core.tools.sim.random_runs import RunResult, run_scenario
-from gradientmail_core.tools.sim.scenario import draw_scenario
+from tests.simulator.random_runs import RunResult, run_scenario
+from tests.simulator.scenario import draw_scenario
 
 MAX_SEEDS = 500
 Mutation = Callable[[pytest.MonkeyPatch], None]

@@ -19,10 +19,10 @@ from gradientmail_core.errors import MailboxUnsupported
 from gradientmail_core.events import Event, SnapshotRefused, StoreStalled
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.records import RoundRecord
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
 from tests.core.mailbox.proxy import Proxy, Weather, proxied
 from tests.core.mailbox.servers import ACCESS_KEY, SECRET_KEY, S3Server, restartable_seaweedfs
+from tests.simulator.node import ToyModel
+from tests.simulator.stored_run import find_broken_links, read_commit_log
 
 SETTINGS = DiLoCo(sync_every=10, fragments=2, quorum_size=3, overlap_steps=0, follow=False, delta_codec="F32")
 """Each round waits for all nodes, and training waits for the round, so the result doesn't depend on timing."""

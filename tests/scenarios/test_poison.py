@@ -14,8 +14,8 @@ from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.payload import Malformed, encode_payload, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import SETTINGS, Bench, Place, make_snapshot_body
+from tests.simulator.virtual_time import VirtualLoop
 from tests.virtual import in_virtual_time
 
 CLEAN = {"a": 0.5, "b": 0.4, "c": 0.6}

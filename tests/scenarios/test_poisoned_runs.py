@@ -30,9 +30,9 @@ from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.payload import Malformed, Payload, encode_payload, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-from gradientmail_core.tools.sim.stored_run import read_manifest
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import SETTINGS, Place, make_run
+from tests.simulator.stored_run import read_manifest
+from tests.simulator.virtual_time import VirtualLoop
 from tests.virtual import in_virtual_time
 
 TOGETHER = replace(SETTINGS, overlap_steps=0, quorum_size=3, sync_every=10, follow=False)

@@ -18,11 +18,11 @@ from gradientmail_core.mailbox import MemoryMailbox, MeteredMailbox
 from gradientmail_core.mailbox.request_counter import Usage
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import CommitHintKey
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 from tests.core.engine.parts import Place, commit_next_round, create_test_run, make_latest_commit
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.stored_run import find_broken_links, read_commit_log
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 DAY = 86_400.0

@@ -12,12 +12,12 @@ import pytest
 from gradientmail_core import Session, open_mailbox
 from gradientmail_core.mailbox import ListBeforeReadMailbox, RetryingMailbox, RetryPolicy, SingleWriterMailbox
 from gradientmail_core.tools.cli.doctor import check_store
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.clock import SystemClock
 from tests.core.mailbox import contract
 from tests.core.mailbox.objectstore.scripted import scripted
 from tests.core.mailbox.providers import BUCKET, PROFILES, Bucket, write_google_account
 from tests.scenarios.test_object_stores import SETTINGS, STEPS, TrainingResult, check_nothing_was_lost
+from tests.simulator.node import ToyModel
 
 STORES = [
     (name, backend) for name in PROFILES for backend in ("obstore", "s3fs") if (name, backend) != ("google", "s3fs")

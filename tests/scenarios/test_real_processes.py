@@ -18,10 +18,10 @@ from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log, read_manifest
 from gradientmail_core.utils.clock import SystemClock
 from tests.forked_python import ForkedPython
 from tests.scenarios.plain_node import LEASE_SECONDS, make_model, parameters_digest
+from tests.simulator.stored_run import find_broken_links, read_commit_log, read_manifest
 
 SCRIPT = Path(__file__).with_name("plain_node.py")
 MAX_WAIT_SECONDS = 60.0

@@ -10,8 +10,8 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.events import SettingsAdopted
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.released.stored_runs import edit_json
+from tests.simulator.node import ToyModel
 
 RUN = gm.DiLoCo(
     sync_every=6, fragments=3, quorum_size=2, outer=gm.Nesterov(lr=0.5, warmup=7), merge=gm.Rda(), delta_codec="INT8",

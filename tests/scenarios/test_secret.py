@@ -22,12 +22,12 @@ from gradientmail_core.mailbox.protected import PROTECTION, ProtectedMailbox
 from gradientmail_core.session.runtime.signed_objects import RUN_CONTENTS
 from gradientmail_core.tensors.payload import Malformed
 from gradientmail_core.tensors.zstd_compression import decompress_if_needed
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 from gradientmail_core.utils.clock import SystemClock
 from tests.core.engine.parts import SETTINGS, Place
 from tests.forked_python import ForkedPython
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 SECRET = "correct horse battery"

@@ -8,11 +8,11 @@ import pytest
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import RoundCommitted, RoundTakenOver
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import TIMEOUTS, Place
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import wait_until_done
+from tests.simulator.stored_run import find_broken_links, read_commit_log
+from tests.simulator.tests.committed_parameters import read_committed_parameters
+from tests.simulator.virtual_time import VirtualLoop
 from tests.virtual import in_virtual_time
 
 SETTINGS = DiLoCo(sync_every=20, fragments=4, grace_seconds=0.5)

@@ -9,8 +9,8 @@ from gradientmail_core.algorithms.alignment import Adaptive, Carry
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Median, TrimmedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
-from gradientmail_core.tools.sim.random_runs import run_scenario
-from gradientmail_core.tools.sim.scenario import (
+from tests.simulator.random_runs import run_scenario
+from tests.simulator.scenario import (
     Fault,
     Freeze,
     HangTrainer,
@@ -22,7 +22,7 @@ from gradientmail_core.tools.sim.scenario import (
     WriteGarbage,
     draw_scenario,
 )
-from gradientmail_core.tools.sim.store import NetworkConditions
+from tests.simulator.store import NetworkConditions
 
 
 def make_scenario(

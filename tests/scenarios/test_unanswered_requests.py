@@ -6,9 +6,9 @@ import pytest
 
 from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.diloco.large_runs import LargeRun
+from tests.simulator.node import wait_until_done
+from tests.simulator.virtual_time import run_virtually
 
 
 async def time_leaving(loop, unanswered=None):

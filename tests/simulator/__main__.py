@@ -1,4 +1,4 @@
-"""The command ``python -m gradientmail_core.tools.sim`` (``make simulate``), which checks many random runs."""
+"""The command ``python -m tests.simulator`` (``make simulate``), which checks many random runs."""
 
 import argparse
 import json
@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import get_args
 
-from gradientmail_core.tools.sim.search import Algorithm, explain_seed, search
-from gradientmail_core.tools.sim.shrinking import MAX_RUNS
+from tests.simulator.search import Algorithm, explain_seed, search
+from tests.simulator.shrinking import MAX_RUNS
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -64,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m gradientmail_core.tools.sim",
+        prog="python -m tests.simulator",
         description="Simulate random runs with faults and check the protocol's invariants.",
         epilog="To check that a refactoring keeps the behavior, run with --json before it and with --compare after it.",
     )

@@ -10,7 +10,7 @@ import numpy as np
 
 from gradientmail_core.diloco.learner.counters import compute_fragment_tokens
 from gradientmail_core.protocol.records import Participant, RoundRecord
-from gradientmail_core.tools.sim.node import NodeProcess, SimulatedNode
+from tests.simulator.node import NodeProcess, SimulatedNode
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ from collections.abc import Coroutine
 from typing import Generic, TypeVar, assert_never
 
 from gradientmail_core.protocol.keys import CommitHintKey, SnapshotKey, commit_key, creation_key, parse_live_key
-from gradientmail_core.tools.sim.node import SimulatedNode, SimulatedProcess
-from gradientmail_core.tools.sim.scenario import (
+from tests.simulator.node import SimulatedNode, SimulatedProcess
+from tests.simulator.scenario import (
     Fault,
     Freeze,
     HangTrainer,
@@ -21,8 +21,8 @@ from gradientmail_core.tools.sim.scenario import (
     SlowTrainer,
     WriteGarbage,
 )
-from gradientmail_core.tools.sim.store import NetworkConditions, SharedStore, SimulatedStore, Traffic
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
+from tests.simulator.store import NetworkConditions, SharedStore, SimulatedStore, Traffic
+from tests.simulator.virtual_time import VirtualLoop
 
 N = TypeVar("N", bound=SimulatedProcess)
 

@@ -6,7 +6,7 @@ from typing import Final, TypeVar
 from gradientmail_core.diloco.aggregator.commit_builder import AggregationResult
 from gradientmail_core.diloco.rounds.snapshots import EncodedSnapshot
 from gradientmail_core.tools.plan.processor import ENCODE_SECONDS, MERGE_SECONDS, PASS_SECONDS
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 T = TypeVar("T")
 

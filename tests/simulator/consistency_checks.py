@@ -16,7 +16,7 @@ from gradientmail_core.protocol.committed_payloads import get_section
 from gradientmail_core.protocol.records import RoundRecord, Section, digest
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.node import SimulatedNode
+from tests.simulator.node import SimulatedNode
 
 
 def find_lagging_nodes(nodes: Sequence[SimulatedNode], versions: Mapping[int, int]) -> Iterator[tuple[str, int]]:

@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 
 from gradientmail_core.protocol.keys import BLOBS, HeartbeatKey, parse_live_key
-from gradientmail_core.tools.sim.node import NodeProcess
+from tests.simulator.node import NodeProcess
 
 NOTICE_SECONDS = 10.0  # several listings, one of which may miss the node
 MAX_HEARTBEAT_GAP_SECONDS = 3.0  # half a lease timeout; after a longer gap the node may soon be declared dead

@@ -27,12 +27,12 @@ from gradientmail_core.protocol.keys import BASE, MANIFEST, parse_blob_round, pa
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.protocol.upload_compression import PayloadUploader
-from gradientmail_core.tools.sim.cluster import SimulatedCluster
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.scenario import Fault, Kill
-from gradientmail_core.tools.sim.store import NetworkConditions, SharedStore, SimulatedStore, Traffic
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.cluster import SimulatedCluster
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.scenario import Fault, Kill
+from tests.simulator.store import NetworkConditions, SharedStore, SimulatedStore, Traffic
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 DEADLINE_SECONDS = 30.0  # for a request
 POLL_SECONDS = 0.5

@@ -12,7 +12,7 @@ from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.gossip.learner import GossipLearner
 from gradientmail_core.gossip.node import GossipNode
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tools.sim.node import WAIT_POLL_SECONDS, SimulatedProcess, ToyModel
+from tests.simulator.node import WAIT_POLL_SECONDS, SimulatedProcess, ToyModel
 
 
 class NoisyQuadratic(ToyModel):

@@ -5,18 +5,18 @@
    without it once a node has left normally.
 3. Without faults, every fragment commits in time while a node is alive.
 4. A snapshot is merged at most once, and only into the version after the one it was trained from. Its steps and tokens
-   are counted once, or the node learns that they were lost (:mod:`~gradientmail_core.tools.sim.accounting_checks`).
+   are counted once, or the node learns that they were lost (:mod:`~tests.simulator.accounting_checks`).
 5. Without faults, the number of stored objects is limited, and objects of old rounds are deleted
-   (:mod:`~gradientmail_core.tools.sim.resource_checks`).
+   (:mod:`~tests.simulator.resource_checks`).
 6. Without faults, the number of requests stays within a budget (same module).
-7. A seed always gives the same commit log (:mod:`~gradientmail_core.tools.sim.search` repeats some runs).
+7. A seed always gives the same commit log (:mod:`~tests.simulator.search` repeats some runs).
 8. After the faults, all nodes follow the commit log, and their state equals the stored one byte for byte
-   (:mod:`~gradientmail_core.tools.sim.consistency_checks`). A node that leaves has the committed parameters.
+   (:mod:`~tests.simulator.consistency_checks`). A node that leaves has the committed parameters.
 9. The next round is due after every step that the aggregator knew of, so missed rounds aren't made up for.
 10. No node fails, and no node is considered to have left while it is still there.
-11. Payloads that a joining node may be loading aren't deleted (:mod:`~gradientmail_core.tools.sim.deletion_checks`).
+11. Payloads that a joining node may be loading aren't deleted (:mod:`~tests.simulator.deletion_checks`).
 12. Every processed token is merged, in flight, carried over or dropped, and the commit log agrees.
-13. A job loses no kept model, and deletes its other old versions (:mod:`~gradientmail_core.tools.sim.kept_checks`).
+13. A job loses no kept model, and deletes its other old versions (:mod:`~tests.simulator.kept_checks`).
 """
 
 import copy
@@ -40,23 +40,23 @@ from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.keys import MANIFEST, SnapshotKey, commit_key, parse_live_key
 from gradientmail_core.protocol.records import Participant, RoundRecord, Section, digest
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tools.sim.accounting_checks import (
+from tests.simulator.accounting_checks import (
     SnapshotWork,
     find_counting_errors,
     find_token_mismatches,
     find_unreported_losses,
 )
-from gradientmail_core.tools.sim.cluster import SimulatedCluster
-from gradientmail_core.tools.sim.consistency_checks import (
+from tests.simulator.cluster import SimulatedCluster
+from tests.simulator.consistency_checks import (
     compare_with_store,
     find_diverged_nodes,
     find_lagging_nodes,
     fragments_of,
 )
-from gradientmail_core.tools.sim.deletion_checks import DeletionChecker
-from gradientmail_core.tools.sim.kept_checks import KeptChecker
-from gradientmail_core.tools.sim.node import NodeProcess, SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.resource_checks import (
+from tests.simulator.deletion_checks import DeletionChecker
+from tests.simulator.kept_checks import KeptChecker
+from tests.simulator.node import NodeProcess, SimulatedNode, ToyModel
+from tests.simulator.resource_checks import (
     DELETION_RESUME_SECONDS,
     CalmPeriod,
     StoreContents,
@@ -64,9 +64,9 @@ from gradientmail_core.tools.sim.resource_checks import (
     find_budget_overruns,
     find_excess_objects,
 )
-from gradientmail_core.tools.sim.store import Traffic
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log, read_manifest
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.store import Traffic
+from tests.simulator.stored_run import find_broken_links, read_commit_log, read_manifest
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 CHECK_INTERVAL_SECONDS = 5.0
 RECOVERY_POLL_SECONDS = 1.0

@@ -20,12 +20,12 @@ from gradientmail_core.protocol.keys import BASE
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.tools.plan.processor import ALIGN_COPIES, COPY_SECONDS, HOST_COPY_SECONDS
 from gradientmail_core.tools.plan.request import PlanRequest
-from gradientmail_core.tools.sim.computing import ComputingClock
-from gradientmail_core.tools.sim.fleet import SCALED_ELEMENTS, Fleet, FleetRun, ScaledModel
-from gradientmail_core.tools.sim.node import SimulatedNode, StridingLearner, ToyModel, wait_until_done
-from gradientmail_core.tools.sim.settings_search import make_fleet
-from gradientmail_core.tools.sim.store import SimulatedStore, Traffic
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.computing import ComputingClock
+from tests.simulator.fleet import SCALED_ELEMENTS, Fleet, FleetRun, ScaledModel
+from tests.simulator.node import SimulatedNode, StridingLearner, ToyModel, wait_until_done
+from tests.simulator.settings_search import make_fleet
+from tests.simulator.store import SimulatedStore, Traffic
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 REQUEST_SECONDS: Final = 2e-3
 """The processor time of a request to S3."""

@@ -13,8 +13,8 @@ from gradientmail_core.job.saving import find_saved_step
 from gradientmail_core.protocol.kept_records import KeptList, KeptModel, kept_key, make_empty_list, parse_kept_list
 from gradientmail_core.protocol.keys import BLOBS, commit_key, parse_blob_round
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tools.sim.deletion_checks import DeletionChecker
-from gradientmail_core.tools.sim.resource_checks import DELETION_RESUME_SECONDS
+from tests.simulator.deletion_checks import DeletionChecker
+from tests.simulator.resource_checks import DELETION_RESUME_SECONDS
 
 MISSED_SWEEPS = 4
 """How many sweeps (deletions of old versions) a payload may survive. One may lose its node, or list incompletely."""

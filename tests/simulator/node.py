@@ -40,9 +40,9 @@ from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Schema, TensorSpec
-from gradientmail_core.tools.sim.evaluating_script import Script, ScriptProcess
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from gradientmail_core.utils.clock import consume_exception
+from tests.simulator.evaluating_script import Script, ScriptProcess
+from tests.simulator.virtual_time import VirtualClock
 
 WAIT_POLL_SECONDS = 0.05
 LEAVING_SHARE = 0.1

@@ -31,11 +31,11 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import Manifest, parse_manifest
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tools.sim.cluster import Cluster
-from gradientmail_core.tools.sim.gossip_node import NoisyQuadratic, SimulatedGossipNode
-from gradientmail_core.tools.sim.random_runs import RunResult
-from gradientmail_core.tools.sim.store import NetworkConditions, SharedStore, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import Deadlock, VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.cluster import Cluster
+from tests.simulator.gossip_node import NoisyQuadratic, SimulatedGossipNode
+from tests.simulator.random_runs import RunResult
+from tests.simulator.store import NetworkConditions, SharedStore, SimulatedStore
+from tests.simulator.virtual_time import Deadlock, VirtualClock, VirtualLoop, run_virtually
 
 LEASE_SECONDS = 6.0
 FAULT_SECONDS = 40.0

@@ -1,7 +1,7 @@
 """Runs random scenarios in which the nodes share a job (``split_work``), and checks what became of each step.
 
 Each fragment of the model has one value for each step, which only that step changes. Besides the final checks of
-:mod:`gradientmail_core.tools.sim.invariants`:
+:mod:`tests.simulator.invariants`:
 
 1. The job ends, and all nodes that are up then leave with the same parameters. One that hangs holds up no other.
 2. These parameters contain every step in every fragment.
@@ -34,14 +34,14 @@ from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.tensors.schema import Schema
-from gradientmail_core.tools.sim import random_runs, scenario
-from gradientmail_core.tools.sim.accounting_checks import process_of
-from gradientmail_core.tools.sim.evaluating_script import check_scripts, draw_script
-from gradientmail_core.tools.sim.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep
-from gradientmail_core.tools.sim.random_runs import DEADLINE_SECONDS, RandomRun, RunResult
-from gradientmail_core.tools.sim.scenario import FAULT_SECONDS, Fault, HangTrainer, PoisonModel, Scenario, SlowTrainer
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
+from tests.simulator import random_runs, scenario
+from tests.simulator.accounting_checks import process_of
+from tests.simulator.evaluating_script import check_scripts, draw_script
+from tests.simulator.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep
+from tests.simulator.random_runs import DEADLINE_SECONDS, RandomRun, RunResult
+from tests.simulator.scenario import FAULT_SECONDS, Fault, HangTrainer, PoisonModel, Scenario, SlowTrainer
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualLoop
 
 JOB_SHARES = (0.3, 0.7, 1.2)
 """Possible lengths of a job, as shares of the time with faults, so that faults also hit its last steps and merges."""

@@ -1,8 +1,8 @@
 """Runs random scenarios with faults and checks the protocol's invariants.
 
 Nodes run the production engine on virtual time. First they join and faults happen
-(:mod:`gradientmail_core.tools.sim.scenario`); then the faults stop and the run must recover. The checks are listed in
-:mod:`gradientmail_core.tools.sim.invariants`.
+(:mod:`tests.simulator.scenario`); then the faults stop and the run must recover. The checks are listed in
+:mod:`tests.simulator.invariants`.
 """
 
 import asyncio
@@ -14,13 +14,13 @@ from gradientmail_core.events import Event
 from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.upload_compression import PayloadUploader
-from gradientmail_core.tools.sim.cluster import SimulatedCluster
-from gradientmail_core.tools.sim.computing import ComputingClock
-from gradientmail_core.tools.sim.invariants import InvariantChecker
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.scenario import FAULT_SECONDS, Scenario
-from gradientmail_core.tools.sim.store import NetworkConditions, SharedStore, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import Deadlock, VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.cluster import SimulatedCluster
+from tests.simulator.computing import ComputingClock
+from tests.simulator.invariants import InvariantChecker
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.scenario import FAULT_SECONDS, Scenario
+from tests.simulator.store import NetworkConditions, SharedStore, SimulatedStore
+from tests.simulator.virtual_time import Deadlock, VirtualClock, VirtualLoop, run_virtually
 
 LEASE_SECONDS = 6.0
 RECOVERY_SECONDS = 25.0

@@ -18,7 +18,7 @@ from gradientmail_core.protocol.keys import (
     parse_blob_round,
     parse_live_key,
 )
-from gradientmail_core.tools.sim.store import Traffic
+from tests.simulator.store import Traffic
 
 HEARTBEATS_KEPT = 2  # for each node
 HINTS_KEPT = 2  # for each fragment

@@ -24,11 +24,11 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.run_guard import TRUST_SECONDS, URGENT
 from gradientmail_core.session.runtime.nodes import download_parameters
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.random_runs import LEASE_SECONDS
-from gradientmail_core.tools.sim.store import NetworkConditions, SharedStore, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.node import SimulatedNode
+from tests.simulator.random_runs import LEASE_SECONDS
+from tests.simulator.store import NetworkConditions, SharedStore, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 NETWORK = NetworkConditions(request_lost=0.02, response_lost=0.02, get_misses=0.02)
 IN_FLIGHT_SECONDS = 15 * NETWORK.latency

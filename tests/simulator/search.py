@@ -9,11 +9,11 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Literal, TypeAlias
 
-from gradientmail_core.tools.sim import random_gossip_runs, random_jobs
-from gradientmail_core.tools.sim.random_runs import RunResult, run_scenario, trace_scenario
-from gradientmail_core.tools.sim.reused_mailbox import reuse_mailbox
-from gradientmail_core.tools.sim.scenario import Scenario, draw_scenario
-from gradientmail_core.tools.sim.shrinking import shrink
+from tests.simulator import random_gossip_runs, random_jobs
+from tests.simulator.random_runs import RunResult, run_scenario, trace_scenario
+from tests.simulator.reused_mailbox import reuse_mailbox
+from tests.simulator.scenario import Scenario, draw_scenario
+from tests.simulator.shrinking import shrink
 
 REPORT_SECONDS = 5.0
 REPEAT_EVERY = 16  # one in 16 seeds runs twice

@@ -14,9 +14,9 @@ from gradientmail_core.diloco.rounds.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.tools.plan.request import PlanRequest
-from gradientmail_core.tools.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
-from gradientmail_core.tools.sim.store import NetworkConditions
 from gradientmail_core.utils.units import SECONDS_PER_DAY
+from tests.simulator.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
+from tests.simulator.store import NetworkConditions
 
 PRESETS = ("default", "standard", "streaming", "decoupled", "eager", "sparse", "local_sgd")
 MEASURED_CYCLES = 4

@@ -4,9 +4,9 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import fields, replace
 
-from gradientmail_core.tools.sim.random_runs import RunResult, run_scenario
-from gradientmail_core.tools.sim.scenario import Scenario
-from gradientmail_core.tools.sim.store import NetworkConditions
+from tests.simulator.random_runs import RunResult, run_scenario
+from tests.simulator.scenario import Scenario
+from tests.simulator.store import NetworkConditions
 
 MAX_RUNS = 400
 

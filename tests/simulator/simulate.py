@@ -26,13 +26,13 @@ from gradientmail_core.tools.cli.shared_options import (
     convert_with,
 )
 from gradientmail_core.tools.console import console, write_json
-from gradientmail_core.tools.sim.fleet import Fleet, FleetResult, draw_crashes, run_fleet
-from gradientmail_core.tools.sim.random_runs import RunResult
-from gradientmail_core.tools.sim.search import Progress, explain_seed, search
-from gradientmail_core.tools.sim.settings_search import PRESETS, make_fleet, make_preset
-from gradientmail_core.tools.sim.shrinking import MAX_RUNS
 from gradientmail_core.utils.number_formatting import format_bytes, format_count
 from gradientmail_core.utils.units import SECONDS_PER_DAY, parse_index
+from tests.simulator.fleet import Fleet, FleetResult, draw_crashes, run_fleet
+from tests.simulator.random_runs import RunResult
+from tests.simulator.search import Progress, explain_seed, search
+from tests.simulator.settings_search import PRESETS, make_fleet, make_preset
+from tests.simulator.shrinking import MAX_RUNS
 
 VIOLATION_EXIT_CODE = 1
 REPORT_SECONDS = 10.0

@@ -9,8 +9,8 @@ from gradientmail_core import Session
 from gradientmail_core.engine import pulse
 from gradientmail_core.events import JobSummary, NodeSilent, SessionSummary
 from gradientmail_core.protocol.keys import HeartbeatKey
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.user_text import LAUNCHED
+from tests.simulator.node import ToyModel
 
 HEARTBEAT = HeartbeatKey(node="crashed", incarnation="aaaaaaaaaaaaaaaa", number=1, state="t", step=3)
 

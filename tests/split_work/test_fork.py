@@ -11,8 +11,8 @@ from gradientmail_core import Session, load_latest
 from gradientmail_core.session.admin.download import download_model
 from gradientmail_core.session.admin.forking import fork_run
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.forked_python import ForkedPython
+from tests.simulator.node import ToyModel
 from tests.split_work import diverging
 from tests.toys.job import Job
 from tests.toys.plugins import PLUGINS

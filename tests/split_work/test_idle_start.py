@@ -41,7 +41,7 @@ log = open("out/log", "w")
 print("head", file=log)
 from gradientmail_core import Session
 from gradientmail_core.session.outputs.idle_start import IDLE_START
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 if os.environ["ENDING"] == "refusal":
     IDLE_START.begin()

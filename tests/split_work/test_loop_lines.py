@@ -321,7 +321,7 @@ def test_loop_without_the_lines_overwrites_nothing_in_the_epochs_that_are_over(t
 def test_unfinished_loop_saves_and_has_an_exit_code(tmp_path, ending, code):
     program = f"""
 from gradientmail_core import Session
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 session = Session(ToyModel(), split_work=True).join()
 for _ in (loader := session.split(range(9))):
     session.step()

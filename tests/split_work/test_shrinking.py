@@ -17,7 +17,7 @@ from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.session import leaving
 from gradientmail_core.session.admin import shrinking
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 PARAMETERS = 2**14
 

@@ -13,7 +13,7 @@ from gradientmail_core.events import JobSummary
 from gradientmail_core.tools.cli import status
 from gradientmail_core.tools.cli.live_view import render_report
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 @pytest.mark.parametrize(("trained", "start"), [(12, "Finished"), (7, "No machine is training")])

@@ -7,7 +7,7 @@ from benchmarks.finetune.link import R2
 from benchmarks.finetune.rows import Method, Trial
 from benchmarks.finetune.tasks import TASKS, Task
 from benchmarks.peers.pretraining.rows import Case
-from gradientmail_core.tools.sim.store import NetworkConditions
+from tests.simulator.store import NetworkConditions
 
 STEPS: Final = 800  # a fifth of the study's, so that a training takes about a minute
 PARAMETERS: Final = 14_100_000

@@ -9,7 +9,7 @@ from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.virtual import train_virtually
 from benchmarks.peers.pretraining.job import PARAMETERS, RECIPES, STEPS, make_trial
 from benchmarks.peers.pretraining.rows import Case, Outcome
-from gradientmail_core.tools.sim.store import Traffic
+from tests.simulator.store import Traffic
 
 
 def train(case: Case, folder: Path | None) -> Outcome:

@@ -29,8 +29,8 @@ from benchmarks.peers.pretraining.job import LINK, PARAMETERS, RECIPES, STEP_SEC
 from benchmarks.peers.pretraining.peer_mailbox import PeerMailbox, count_bytes
 from benchmarks.peers.pretraining.rows import Case, Outcome
 from gradientmail_core.mailbox.memory import MemoryMailbox
-from gradientmail_core.tools.sim.store import SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.store import SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
 FRAGMENTS: Final = 4
 SESSION_SETTINGS: Final = {"poll_interval": 5.0, "compression": "zstd"}

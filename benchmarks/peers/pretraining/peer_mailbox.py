@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import zstandard
 
 from gradientmail_core.mailbox.base import Body, CreateOutcome
-from gradientmail_core.tools.sim.store import SimulatedStore
 from gradientmail_core.utils.clock import Clock
+from tests.simulator.store import SimulatedStore
 
 
 def count_bytes(scale: float, key: str, body: Body) -> int:

@@ -9,10 +9,10 @@ import pytest
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.records import Estimates
-from gradientmail_core.tools.sim.computing import estimate_work_seconds
-from gradientmail_core.tools.sim.job_timing import _JobRun
-from gradientmail_core.tools.sim.settings_search import make_fleet
-from gradientmail_core.tools.sim.virtual_time import run_virtually
+from gradientmail_core.tools.plan.processor import estimate_work_seconds
+from tests.simulator.job_timing import _JobRun
+from tests.simulator.settings_search import make_fleet
+from tests.simulator.virtual_time import run_virtually
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,9 @@ from gradientmail_core.algorithms.job_rhythm import choose_interval, find_wanted
 from gradientmail_core.diloco.ledger.keeping_in_step import Waits, end_wait, start_wait
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.protocol.decision_log import read_decisions
-from gradientmail_core.tools.sim.evaluating_script import Script
-from gradientmail_core.tools.sim.forecast import make_job_fleet
-from gradientmail_core.tools.sim.job_timing import _JobRun
-from gradientmail_core.tools.sim.virtual_time import run_virtually
+from tests.simulator.evaluating_script import Script
+from tests.simulator.job_timing import _JobRun, make_job_fleet
+from tests.simulator.virtual_time import run_virtually
 
 
 def simulate(job, **settings):

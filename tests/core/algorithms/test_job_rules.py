@@ -13,10 +13,10 @@ from gradientmail_core import DiLoCo
 from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.tensors.schema import Schema
-from gradientmail_core.tools.sim.node import ToyModel, TrainedStep, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import ToyModel, TrainedStep, wait_until_done
+from tests.simulator.store import NetworkConditions
+from tests.simulator.virtual_time import run_virtually
 
 STEPS, NODES, SHAPE = 160, 4, (4, 64)
 TARGET = np.random.default_rng(0).choice([-1.0, 1.0], 2 * math.prod(SHAPE))

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 @pytest.fixture(params=["session", "hf", "lightning", "mlx"])

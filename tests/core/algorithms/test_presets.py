@@ -13,10 +13,10 @@ from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.events import GossipRoundFinished
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.tensors.schema import Schema, TensorSpec
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
 from tests.core.algorithms import papers
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.store import NetworkConditions, SimulatedStore
 
 INTERVAL = 8
 STEPS = 5 * INTERVAL

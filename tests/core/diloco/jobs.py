@@ -2,9 +2,9 @@
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.store import NetworkConditions, SharedStore, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
+from tests.simulator.node import SimulatedNode
+from tests.simulator.store import NetworkConditions, SharedStore, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock
 
 
 class Cluster:

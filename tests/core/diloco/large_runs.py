@@ -6,10 +6,10 @@ import numpy as np
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.upload_compression import PayloadUploader
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.store import NetworkConditions, SharedStore, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.store import NetworkConditions, SharedStore, SimulatedStore
+from tests.simulator.tests.committed_parameters import read_committed_parameters
+from tests.simulator.virtual_time import VirtualClock
 
 PARAMETERS, TENSORS, ELEMENTS, STEP_SECONDS = 24 * 10**6, 64, 256, 0.5
 SCALE, BANDWIDTH = PARAMETERS / (TENSORS * ELEMENTS), PARAMETERS / STEP_SECONDS / 8

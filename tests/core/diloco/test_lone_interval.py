@@ -6,8 +6,8 @@ import pytest
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.diloco.aggregator import aggregator
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.stored_run import read_commit_log
 
 
 @pytest.mark.parametrize("joins_at", [35, 60])

@@ -35,12 +35,12 @@ from gradientmail_core.mailbox.base import Body
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, SnapshotKey, parse_live_key
 from gradientmail_core.tensors.schema import Schema, TensorSpec
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, make_snapshot
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import SimulatedNode, ToyModel, wait_until_done
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.stored_run import find_broken_links, read_commit_log
+from tests.simulator.tests.committed_parameters import read_committed_parameters
+from tests.simulator.virtual_time import VirtualClock
 
 QUICK = replace(SETTINGS, grace_seconds=0.3)
 

@@ -9,9 +9,9 @@ from gradientmail_core import DiLoCo
 from gradientmail_core.events import NodeFaulty, StepSkipped
 from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
 from gradientmail_core.protocol.update_checks import MAX_SKIPPED
-from gradientmail_core.tools.sim.random_jobs import MarkedModel
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.random_jobs import MarkedModel
+from tests.simulator.stored_run import read_commit_log
 
 STEPS = 60
 

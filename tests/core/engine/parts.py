@@ -29,10 +29,10 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState, SnapshotKey, blob_key
 from gradientmail_core.protocol.records import Estimates, Manifest, Participant, RoundRecord, Section
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 from gradientmail_core.utils.clock import SystemClock
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 T = TypeVar("T")
 

@@ -8,11 +8,11 @@ import pytest
 from gradientmail_core.engine import initial_model_transfer
 from gradientmail_core.events import CommitSkipped, InitialModelIncomplete, RunCreated
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from gradientmail_core.utils import mapped_files
 from tests.core.diloco.large_runs import PARAMETERS, STEP_SECONDS, LargeRun, list_events
+from tests.simulator.node import wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import run_virtually
 
 
 @pytest.mark.parametrize(("differs", "most_steps"), [((), 3), ((0,), 4), ((30, 50), 10), (range(64), 60)])

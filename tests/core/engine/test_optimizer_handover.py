@@ -11,9 +11,9 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.events import HandoverSkipped
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.saved_state import SavedState
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
 from gradientmail_core.utils.clock import DeadlineExceeded, SystemClock
 from tests.core.engine.parts import Place
+from tests.simulator.store import NetworkConditions, SimulatedStore
 
 RUN = "5a" * 16
 POSITION = {"data_order": 3}

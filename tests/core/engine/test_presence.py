@@ -9,8 +9,8 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import NodeWaiting, ObjectIgnored
 from gradientmail_core.protocol.keys import HEARTBEATS, LIVE, HeartbeatKey, parse_live_key
-from gradientmail_core.tools.sim.node import wait_until_done
 from tests.core.engine.parts import TIMEOUTS, Place
+from tests.simulator.node import wait_until_done
 
 OTHER_INCARNATION = "0b" * 8
 

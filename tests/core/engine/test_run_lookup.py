@@ -20,11 +20,11 @@ from gradientmail_core.mailbox.base import Body, CreateOutcome
 from gradientmail_core.protocol.keys import MANIFEST, HeartbeatKey, creation_key
 from gradientmail_core.protocol.records import Claim
 from gradientmail_core.tensors.schema import Schema, TensorSpec
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, create_test_run
 from tests.core.mailbox.simulated_faults import Faults, FaultyMailbox
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import ToyModel, wait_until_done
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.tests.committed_parameters import read_committed_parameters
 
 
 async def create(host: Host, fill: float = 1.0) -> FoundRun:

@@ -18,8 +18,6 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.store_workarounds import SETTLE_SECONDS
 from gradientmail_core.protocol.keys import commit_key
 from gradientmail_core.protocol.records import Manifest
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log, read_manifest
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, create_test_run
 from tests.core.mailbox.defective import (
     LateListingStore,
@@ -28,6 +26,8 @@ from tests.core.mailbox.defective import (
     RacyStore,
     UnconditionalStore,
 )
+from tests.simulator.node import SimulatedNode, ToyModel
+from tests.simulator.stored_run import find_broken_links, read_commit_log, read_manifest
 
 QUICK = replace(SETTINGS, overlap_steps=10, quorum_size=2)
 

@@ -7,10 +7,10 @@ from gradientmail_core.events import SyncerRoleChanged
 from gradientmail_core.protocol.keys import HeartbeatKey, parse_syncer_key, syncer_key
 from gradientmail_core.protocol.records import Claim
 from gradientmail_core.session.admin.lone_syncer import run_syncer
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, create_test_run, make_run
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.stored_run import find_broken_links, read_commit_log
+from tests.simulator.virtual_time import VirtualClock
 
 QUICK = replace(SETTINGS, grace_seconds=0.3)
 LONG = 10**6

@@ -21,10 +21,10 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.gossip_records import Member, RosterRecord
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
-from gradientmail_core.tools.sim.gossip_node import NoisyQuadratic, SimulatedGossipNode
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.gossip_node import NoisyQuadratic, SimulatedGossipNode
+from tests.simulator.node import ToyModel
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from gradientmail_core.gossip.learner import (
     is_round_over,
 )
 from gradientmail_core.tensors.schema import Schema
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 WITH_MIX2 = FactoredGossip(sync_every=3, fragments=2, mix2=All(), outer=SGD(1.0))
 WITHOUT_MIX2 = replace(WITH_MIX2, mix2=Nothing())

@@ -15,9 +15,9 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.gossip_records import RosterKey
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.runtime.event_counts import SessionStatistics
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
 from tests.core.gossip.parts import EXACT, TIMEOUTS
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.store import NetworkConditions, SimulatedStore
 
 QUICK = FactoredGossip(sync_every=10, fragments=2, mix2=Pair(), timeout=3.0)
 

@@ -12,7 +12,7 @@ os.environ.setdefault("SET_BY_THE_SCRIPT", "1")
 import numpy as np
 
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 with open("starts.txt", "a") as starts:
     starts.write("started\n")

@@ -17,7 +17,7 @@ import json, os, sys, time
 import losses
 #EARLY
 from gradientmail_core import Hosts, Session
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 import schedule
 settings = ["old", losses.NAME, schedule.NAME, json.load(open("config.json"))]
 #LATE

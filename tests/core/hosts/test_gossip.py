@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 SCRIPT = """
 import os, sys, time
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 model = ToyModel()
 with gm.Session(model, min_nodes=2, {options}) as session:

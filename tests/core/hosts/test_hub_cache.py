@@ -361,7 +361,7 @@ def test_host_trains_with_a_cached_model_and_dataset(user, tmp_path, way):
         size = os.path.getsize(huggingface_hub.hf_hub_download("lab/model", "weights"))
         assert (size, datasets.load_dataset("lab/data")["train"][0]) == ({len(WEIGHTS)}, {{"text": "one"}})
         import gradientmail_core as gm
-        from gradientmail_core.tools.sim.node import ToyModel
+        from tests.simulator.node import ToyModel
         with gm.Session(ToyModel(), {options} split_work=True, min_nodes=2) as session:
             for _ in session.split(list(range(20)), epochs=1):
                 session.step()

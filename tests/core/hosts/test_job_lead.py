@@ -76,7 +76,7 @@ SCRIPT = """
 import os, time
 from pathlib import Path
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 def let_host_go_first(point):
     path = Path({folder!r}, point)

@@ -16,9 +16,9 @@ from gradientmail_core.mailbox import RetryingMailbox
 from gradientmail_core.mailbox.routes import parse_ssh_url
 from gradientmail_core.ssh import link
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.clock import SystemClock
 from tests.core.mailbox.contract import closed_mailbox_raises, closing, listed
+from tests.simulator.node import ToyModel
 
 URL = "ssh://store/~/run"
 

@@ -10,7 +10,7 @@ import numpy as np
 from parts import data
 
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 if os.environ.get("FAILS"):
     raise FileNotFoundError("weights.bin")

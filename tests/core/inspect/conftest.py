@@ -1,7 +1,7 @@
 import pytest
 
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.inspect.simulated_runs import InspectedStore
+from tests.simulator.virtual_time import VirtualLoop
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ from gradientmail_core.inspect.gc_rules import Garbage, delete_garbage, find_gar
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.tools.sim.gossip_node import SimulatedGossipNode
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.gossip_node import SimulatedGossipNode
+from tests.simulator.node import SimulatedNode
+from tests.simulator.store import NetworkConditions, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 T = TypeVar("T")
 

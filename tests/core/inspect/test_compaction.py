@@ -19,10 +19,10 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.kept_records import kept_key
 from gradientmail_core.session.runtime.nodes import download_parameters
-from gradientmail_core.tools.sim.node import SimulatedNode, ToyModel, wait_until_done
-from gradientmail_core.tools.sim.store import SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, run_virtually
 from tests.core.diloco.large_runs import list_events
+from tests.simulator.node import SimulatedNode, ToyModel, wait_until_done
+from tests.simulator.store import SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, run_virtually
 
 PARAMETERS = 2**14
 LEASE = Timeouts().lease

@@ -20,10 +20,10 @@ from gradientmail_core.protocol.keys import (
     creation_key,
 )
 from gradientmail_core.protocol.pattern_records import UnitKey
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
 from tests.core.inspect.simulated_runs import SETTINGS, InspectedStore, wait_until_ended
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.stored_run import find_broken_links, read_commit_log
+from tests.simulator.tests.committed_parameters import read_committed_parameters
 
 SHA = "ab" * 32
 DAY = 86_400.0

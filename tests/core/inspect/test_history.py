@@ -7,8 +7,8 @@ from gradientmail_core.inspect.history import MAX_RECORDS, HistoryReader, RunHis
 from gradientmail_core.inspect.report import describe_history
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
 from tests.core.inspect.simulated_runs import InspectedStore
+from tests.simulator.node import SimulatedNode, wait_until_done
 
 
 async def read(reader: HistoryReader) -> RunHistory:

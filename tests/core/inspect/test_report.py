@@ -6,8 +6,8 @@ import pytest
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.mailbox.prices import S3
-from gradientmail_core.tools.sim.node import wait_until_done
 from tests.core.inspect.simulated_runs import LEASE, InspectedStore
+from tests.simulator.node import wait_until_done
 
 
 async def describe(store: InspectedStore) -> RunReport:

@@ -3,9 +3,9 @@ import asyncio
 from gradientmail_core.inspect.run_reader import NodeActivity, count_bytes_by_kind, find_node_activity, read_run
 from gradientmail_core.mailbox import Entry, MeteredMailbox
 from gradientmail_core.protocol.keys import HeartbeatKey, SnapshotKey
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from tests.core.inspect.simulated_runs import LEASE, InspectedStore, wait_until_ended
+from tests.simulator.node import wait_until_done
+from tests.simulator.stored_run import read_commit_log
 
 TAG = "0" * 16
 

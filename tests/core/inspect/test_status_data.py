@@ -6,8 +6,8 @@ from gradientmail_core.inspect.status_data import FragmentStatus, NodeStatus, Ru
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.tools.cli.status_text import format_status
-from gradientmail_core.tools.sim.node import wait_until_done
 from tests.core.inspect.simulated_runs import LEASE, InspectedStore, wait_until_ended
+from tests.simulator.node import wait_until_done
 
 
 async def get_status(store: InspectedStore) -> RunStatus:

@@ -3,9 +3,9 @@ import pytest
 from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.share import JobShare
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.tools.sim.evaluating_script import Script
-from gradientmail_core.tools.sim.node import wait_until_done
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.evaluating_script import Script
+from tests.simulator.node import wait_until_done
 
 
 def test_each_epoch_begins_a_block():

@@ -5,8 +5,8 @@ from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import WorkRepeated
 from gradientmail_core.job.checks import check_continues
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.session.driver.test_session_job import train_two
+from tests.simulator.node import ToyModel
 
 
 def test_a_longer_job_continues_one_that_nobody_trains():

@@ -7,8 +7,8 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed
 from gradientmail_core.job.other_holders import LATE_COMMIT_SECONDS
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.tools.sim.node import wait_until_done
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import wait_until_done
 
 
 async def test_node_that_joins_shortens_the_rest(loop):

@@ -5,9 +5,9 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.events import EvaluationTakenOver
 from gradientmail_core.protocol.decision_log import read_decisions
-from gradientmail_core.tools.sim.evaluating_script import Script, check_scripts
-from gradientmail_core.tools.sim.node import wait_until_done
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.evaluating_script import Script, check_scripts
+from tests.simulator.node import wait_until_done
 
 
 async def finish(nodes):

@@ -14,7 +14,7 @@ from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.log_reports import MAX_ITEMS, REPORTS, Count, NodeLog, Report, parse_report, report_key
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
+from tests.simulator.virtual_time import VirtualClock
 
 REPORT = Report(
     "a", "0", 2, 2, 1.5, (NodeLog(2, "log", {"z": math.inf, "a": 1}, 2, {"a": "tokens"}),), (Count(0, 2, {"x": 1}),)

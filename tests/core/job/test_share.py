@@ -4,9 +4,9 @@ from functools import partial
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import wait_until_done
+from tests.simulator.virtual_time import run_virtually
 
 
 @pytest.mark.sweep(first=2)

@@ -12,10 +12,10 @@ from gradientmail_core.job.verdict import Verdict
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.driver import job_timer
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from gradientmail_core.utils.launch_environment import HOSTS, LAUNCHED, SCRIPT_FOLDER
 from gradientmail_core.utils.launcher_time import LAUNCHER_SECONDS
+from tests.simulator.node import ToyModel
+from tests.simulator.virtual_time import VirtualClock
 
 
 @pytest.fixture

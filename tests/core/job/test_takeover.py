@@ -6,9 +6,9 @@ import pytest
 
 from gradientmail_core import SGD, DiLoCo, WeightedMean
 from gradientmail_core.events import JobStepsFreed, NodeSilent, RoundCommitted
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.random_jobs import MarkedModel
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import wait_until_done
+from tests.simulator.random_jobs import MarkedModel
 
 FAST = DiLoCo(overlap_steps=None, prefer="speed")
 

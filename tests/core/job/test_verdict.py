@@ -11,8 +11,8 @@ from gradientmail_core.events import JobSummary
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS, Verdict, agree_on_verdict, read_verdict
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.sinks import Reporter
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
+from tests.simulator.node import ToyModel
+from tests.simulator.virtual_time import VirtualClock
 
 GOOD, POOR = Verdict(100, 100, 1.9), Verdict(100, 100, 0.4)
 

@@ -7,7 +7,7 @@ from gradientmail_core.hosts.options.variables import select_settings
 from gradientmail_core.session.runtime.environment_variables import algorithm_from_env
 from gradientmail_core.tools.cli import run as command
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 NOTICE = "each machine makes all steps"
 

@@ -20,9 +20,9 @@ from gradientmail_core.mailbox.base import CreateOutcome
 from gradientmail_core.session.runtime.environment_variables import LAUNCHED, read_switch
 from gradientmail_core.tools.cli import run as command
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.hidden_secrets import hide_secrets
 from tests.core.launcher.commands import ROOT, finish, launch, make_environment
+from tests.simulator.node import ToyModel
 
 SECRET = "correct horse battery staple"
 DESCRIBE = """

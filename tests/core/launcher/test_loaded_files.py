@@ -98,7 +98,7 @@ def test_module_from_cached_bytecode_is_remembered(tmp_path):
 @pytest.mark.parametrize("split_work", [False, True])
 def test_remembering_ends_with_the_first_step(tmp_path, split_work):
     train = f"""
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 with gradientmail_core.Session(ToyModel(), mailbox="run", split_work={split_work}) as session:
     for _ in session.split(range(2)) if {split_work} else range(2):
         session.step()

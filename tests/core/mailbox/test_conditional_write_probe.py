@@ -7,8 +7,8 @@ from gradientmail_core.errors import MailboxDenied, MailboxUnavailable, MailboxU
 from gradientmail_core.mailbox import CreateOutcome, Mailbox, MemoryMailbox, probe_store
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.conditional_write_probe import caches_missing_keys, make_probe_key, race_creates
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.mailbox.defective import NegativeCacheStore, OverwritingStore, RacyStore, UnconditionalStore
+from tests.simulator.virtual_time import run_virtually
 
 
 class WrongWinnerStore(MemoryMailbox):

@@ -18,8 +18,8 @@ from gradientmail_core.mailbox.doctor_checks import (
     run_checks,
 )
 from gradientmail_core.mailbox.store_info import StoreInfo
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 from tests.core.mailbox.defective import NegativeCacheStore, OverwritingStore, RacyStore, UnconditionalStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 

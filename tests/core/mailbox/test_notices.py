@@ -26,7 +26,7 @@ from gradientmail_core.mailbox.directory_server import DirectoryServer
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.ssh.link import Message
 from gradientmail_core.ssh.streams import link_socket
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 PATIENCE = 60
 

@@ -9,7 +9,7 @@ from gradientmail_core.errors import MailboxDenied, MailboxUnavailable, PayloadT
 from gradientmail_core.events import StoreStalled
 from gradientmail_core.mailbox import CreateOutcome, Entry, Mailbox, MemoryMailbox, RetryingMailbox, RetryPolicy
 from gradientmail_core.mailbox.base import Body, MailboxThrottled
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 Fault = Callable[[int], Awaitable[None]]

@@ -6,8 +6,8 @@ import pytest
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox, MemoryMailbox
 from gradientmail_core.mailbox.request_counter import LIST_PAGE_SIZE
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 from tests.core.mailbox.simulated_bandwidth import LIST_ENTRY_BYTES, ThrottledMailbox
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.mailbox import CreateOutcome, Entry, Mailbox, MemoryMailbox
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
 from tests.core.mailbox.simulated_faults import Faults, FaultyMailbox
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 T = TypeVar("T")

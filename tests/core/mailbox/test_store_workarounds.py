@@ -11,9 +11,9 @@ from gradientmail_core.mailbox import (
     SingleWriterMailbox,
 )
 from gradientmail_core.mailbox.store_workarounds import SETTLE_SECONDS
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from tests.core.mailbox import contract
 from tests.core.mailbox.defective import NegativeCacheStore, RacyStore, UnconditionalStore
+from tests.simulator.virtual_time import VirtualClock
 
 
 async def test_read_back_decides_racing_creates(clock: VirtualClock) -> None:

@@ -7,7 +7,7 @@ from gradientmail_core.events import Event
 from gradientmail_core.mailbox import MemoryMailbox, ReadBackMailbox
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.patterns.node_context import NodeContext
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 T = TypeVar("T")
 

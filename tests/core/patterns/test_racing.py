@@ -10,9 +10,9 @@ from gradientmail_core.patterns.barrier import wait_at_barrier
 from gradientmail_core.patterns.node_context import NodeContext
 from gradientmail_core.patterns.ranks import Ranks
 from gradientmail_core.patterns.unit_claims import UnitClaims
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.mailbox.defective import RacyStore, UnconditionalStore
 from tests.core.patterns.node_group import NodeGroup
+from tests.simulator.node import ToyModel
 
 NODES = "abcd"
 

@@ -33,9 +33,9 @@ from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 from gradientmail_core.tensors.zstd_compression import compress
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from gradientmail_core.utils.clock import Clock
 from tests.core.protocol.records import ROUND
+from tests.simulator.virtual_time import VirtualClock
 
 LAYOUT = FragmentLayout(0, (Piece("w", (3, 4), 0), Piece("v", (5,), 12)))
 

@@ -10,9 +10,9 @@ from gradientmail_core import FactoredGossip, RunMismatch, Session, load_latest
 from gradientmail_core.protocol import format_versions
 from gradientmail_core.protocol.records import parse_manifest
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.protocol.records import MANIFEST
 from tests.released.stored_runs import TAPE, edit_json, read_objects, unpack
+from tests.simulator.node import ToyModel
 
 NEWER = max(format_versions.FORMATS) + 1
 WAYS_IN = {

@@ -8,9 +8,9 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol import keys
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.runtime.wiring import make_host
-from gradientmail_core.tools.sim.store import SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from tests.core.protocol.records import CLAIM, MANIFEST
+from tests.simulator.store import SimulatedStore
+from tests.simulator.virtual_time import VirtualClock
 
 
 async def join(loop, store):

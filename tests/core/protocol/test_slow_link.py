@@ -9,9 +9,9 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.events import RoundCommitted, RunJoined
 from gradientmail_core.protocol.slow_link import SlowLink
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions, SimulatedStore
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import ToyModel, wait_until_done
+from tests.simulator.store import NetworkConditions, SimulatedStore
 
 
 def find_speed(*transfers, latency=0.01):

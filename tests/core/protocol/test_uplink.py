@@ -7,8 +7,8 @@ import pytest
 
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.uplink import MIN_MEASURED_BYTES, Uplink
-from gradientmail_core.tools.sim.store import SharedLink
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
+from tests.simulator.store import SharedLink
+from tests.simulator.virtual_time import VirtualClock
 
 SPEED, BODY = 2**20, bytes(2**20)
 

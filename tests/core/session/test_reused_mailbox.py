@@ -8,7 +8,7 @@ import gradientmail_core as gm
 from gradientmail_core.errors import RunFinished
 from gradientmail_core.events import OldRunContinued
 from gradientmail_core.session.runtime.joining import check_steps_left
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 def train(mailbox: str, node: str, state: dict[str, object] | None = None) -> tuple[list[gm.Event], dict[str, object]]:

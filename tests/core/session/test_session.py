@@ -26,8 +26,8 @@ from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.session.runtime import training_thread, wiring
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.mailbox.defective import UnconditionalStore
+from tests.simulator.node import ToyModel
 
 BARRIER = gm.DiLoCo(
     sync_every=5,

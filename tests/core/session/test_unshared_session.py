@@ -12,7 +12,7 @@ from gradientmail_core import ConfigurationError, Session, is_first
 from gradientmail_core.session import unshared_session
 from gradientmail_core.session.loop.split_data import SplitData
 from gradientmail_core.session.unshared_session import UnsharedSession
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 import gradientmail_core as gm
 from gradientmail_core.events import FragmentAligned, RoundCommitted
 from gradientmail_core.sinks import JsonLines
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 def read_lines(path: Path) -> list[dict[str, object]]:

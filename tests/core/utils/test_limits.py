@@ -16,8 +16,8 @@ from gradientmail_core.protocol.step_sets import NO_STEPS
 from gradientmail_core.protocol.strict_json import MAX_COUNT, canonical_json
 from gradientmail_core.session.runtime.environment_variables import algorithm_from_env
 from gradientmail_core.tools.cli.model_size import count_parameters
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.limits import LIMITS, MAX_WHOLE
+from tests.simulator.node import ToyModel
 
 NO_NUMBERS = (math.nan, "many", [2], 1j, 10**400, -(10**400))
 SETTINGS = [kind for name in gm.__all__ if hasattr(kind := vars(gm).get(name), "_set_named")]

@@ -22,13 +22,13 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.tensors.kernels import sum_blocks
 from gradientmail_core.tensors.model_formats import ModelArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from gradientmail_core.utils import large_arrays, mapped_files
 from gradientmail_core.utils.clock import SystemClock
 from tests.core.engine.parts import Place
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import ToyModel, wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.tests.committed_parameters import read_committed_parameters
+from tests.simulator.virtual_time import VirtualClock
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has arrays in files")
 

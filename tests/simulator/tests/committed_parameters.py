@@ -6,8 +6,8 @@ from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.records import Section
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tools.sim.stored_run import read_commit_log, read_manifest
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
+from tests.simulator.stored_run import read_commit_log, read_manifest
+from tests.simulator.virtual_time import VirtualClock
 
 
 async def read_committed_parameters(mailbox: Mailbox) -> dict[str, FlatArray]:

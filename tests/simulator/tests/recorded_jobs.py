@@ -1,6 +1,6 @@
 """Short simulated jobs whose results a refactoring must keep.
 
-After a change that is meant to alter them, store the new ones with ``python -m tests.core.tools.sim.recorded_jobs``.
+After a change that is meant to alter them, store the new ones with ``python -m tests.simulator.tests.recorded_jobs``.
 """
 
 import asyncio
@@ -16,11 +16,11 @@ import numpy as np
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.update_checks import Rate
-from gradientmail_core.tools.sim.node import SimulatedNode, TrainedStep, wait_until_done
-from gradientmail_core.tools.sim.random_jobs import DescendingModel
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop, run_virtually
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import SimulatedNode, TrainedStep, wait_until_done
+from tests.simulator.random_jobs import DescendingModel
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualLoop, run_virtually
 
 RECORD = Path(__file__).with_suffix(".json")
 STEPS = 60

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.tools.sim import __main__ as command
+from tests.simulator import __main__ as command
 
 SEARCH = ["--seeds=2", "--first=1000", "--processes=1"]
 

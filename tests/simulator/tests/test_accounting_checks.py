@@ -10,17 +10,17 @@ from gradientmail_core.diloco.learner.counters import compute_fragment_tokens
 from gradientmail_core.engine.token_accounting import TokenTotals
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import Participant, RoundRecord
-from gradientmail_core.tools.sim.accounting_checks import (
+from tests.core.engine.parts import SETTINGS, Place
+from tests.core.protocol.records import ROUND
+from tests.simulator.accounting_checks import (
     SnapshotWork,
     find_counting_errors,
     find_token_mismatches,
     find_unreported_losses,
     process_of,
 )
-from gradientmail_core.tools.sim.node import NodeProcess, SimulatedNode
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from tests.core.engine.parts import SETTINGS, Place
-from tests.core.protocol.records import ROUND
+from tests.simulator.node import NodeProcess, SimulatedNode
+from tests.simulator.stored_run import read_commit_log
 
 ONE = NodeProcess("a", "1" * 16)
 OTHER = NodeProcess("b", "2" * 16)

@@ -8,10 +8,11 @@ from functools import partial
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.tools.sim.fleet import FleetResult, FleetRun
-from gradientmail_core.tools.sim.settings_search import PlanRequest, make_steady_fleet
-from gradientmail_core.tools.sim.store import SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop, run_virtually
+from gradientmail_core.tools.plan.request import PlanRequest
+from tests.simulator.fleet import FleetResult, FleetRun
+from tests.simulator.settings_search import make_steady_fleet
+from tests.simulator.store import SimulatedStore
+from tests.simulator.virtual_time import VirtualLoop, run_virtually
 
 REQUESTS = [
     pytest.param(PlanRequest(124_000_000, 4, 25e6, step_seconds=0.2), id="124M, 200 Mbit"),

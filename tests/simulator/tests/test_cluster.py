@@ -6,8 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradientmail_core.tools.sim.fleet import Fleet, FleetRun
-from gradientmail_core.tools.sim.scenario import (
+from tests.core.engine.parts import SETTINGS
+from tests.simulator.fleet import Fleet, FleetRun
+from tests.simulator.scenario import (
     Freeze,
     HangTrainer,
     Kill,
@@ -18,8 +19,7 @@ from gradientmail_core.tools.sim.scenario import (
     SlowTrainer,
     WriteGarbage,
 )
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
-from tests.core.engine.parts import SETTINGS
+from tests.simulator.virtual_time import VirtualLoop
 
 
 @pytest.fixture

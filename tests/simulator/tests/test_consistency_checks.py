@@ -12,15 +12,15 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tools.sim.consistency_checks import (
+from tests.simulator.consistency_checks import (
     compare_with_store,
     find_diverged_nodes,
     find_lagging_nodes,
     fragments_of,
 )
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.stored_run import read_commit_log, read_manifest
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.node import SimulatedNode
+from tests.simulator.stored_run import read_commit_log, read_manifest
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 NARROW = DiLoCo(sync_every=4, fragments=2, master_dtype="BF16", momentum_dtype="BF16", residual_dtype="BF16")
 SETTINGS = [NARROW, DiLoCo(sync_every=4, fragments=2), replace(NARROW, commit_codec="INT8", full_every=3)]

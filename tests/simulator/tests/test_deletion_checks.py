@@ -3,7 +3,7 @@
 import json
 
 from gradientmail_core.protocol.keys import HeartbeatKey
-from gradientmail_core.tools.sim.deletion_checks import (
+from tests.simulator.deletion_checks import (
     MAX_HEARTBEAT_GAP_SECONDS,
     NOTICE_SECONDS,
     PROTECTION_SECONDS,

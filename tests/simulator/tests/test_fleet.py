@@ -12,11 +12,11 @@ import pytest
 from benchmarks.spot import spot_fleet
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.protocol.records import _parse_round
-from gradientmail_core.tools.sim.fleet import Fleet, FleetResult, FleetRun, Schedule, draw_crashes, run_fleet
-from gradientmail_core.tools.sim.scenario import Fault, Freeze, HangTrainer, Kill, Partition, SlowTrainer
-from gradientmail_core.tools.sim.store import NetworkConditions
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop, run_virtually
 from tests.core.engine.parts import SETTINGS
+from tests.simulator.fleet import Fleet, FleetResult, FleetRun, Schedule, draw_crashes, run_fleet
+from tests.simulator.scenario import Fault, Freeze, HangTrainer, Kill, Partition, SlowTrainer
+from tests.simulator.store import NetworkConditions
+from tests.simulator.virtual_time import VirtualLoop, run_virtually
 
 
 def draw_faults(nodes: int, seconds: float, per_hour: float, seed: int) -> Schedule:

@@ -5,8 +5,8 @@ import asyncio
 import numpy as np
 
 from gradientmail_core.events import SessionEnded
-from gradientmail_core.tools.sim.gossip_node import NoisyQuadratic
 from tests.core.gossip.parts import Place
+from tests.simulator.gossip_node import NoisyQuadratic
 from tests.virtual import in_virtual_time
 
 

@@ -3,9 +3,9 @@
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.learner.messages import LoadedCommit
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.tools.sim.invariants import InvariantChecker
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.invariants import InvariantChecker
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 
 SETTINGS = DiLoCo(sync_every=4, fragments=2)
 

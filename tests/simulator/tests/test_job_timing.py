@@ -6,11 +6,11 @@ import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.aggregator.commit_builder import AggregationResult
-from gradientmail_core.tools.sim import computing
-from gradientmail_core.tools.sim.computing import PASS_SECONDS, ComputingClock
-from gradientmail_core.tools.sim.job_timing import time_job
-from gradientmail_core.tools.sim.settings_search import make_fleet
-from gradientmail_core.tools.sim.virtual_time import run_virtually
+from tests.simulator import computing
+from tests.simulator.computing import PASS_SECONDS, ComputingClock
+from tests.simulator.job_timing import time_job
+from tests.simulator.settings_search import make_fleet
+from tests.simulator.virtual_time import run_virtually
 
 
 def time_steps(bandwidth, parameters=20_000_000, **settings):

@@ -12,7 +12,7 @@ from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.kept_records import KeptList
-from gradientmail_core.tools.sim import random_runs, scenario
+from tests.simulator import random_runs, scenario
 
 
 class HoldingJob(random_runs.RandomRun):

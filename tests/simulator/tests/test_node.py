@@ -11,9 +11,9 @@ from gradientmail_core.diloco.learner.messages import LoadedCommit
 from gradientmail_core.errors import SchemaMismatch
 from gradientmail_core.events import RunJoined, SnapshotPublished
 from gradientmail_core.tensors.schema import Schema
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from tests.core.engine.parts import SETTINGS, Place
+from tests.simulator.node import ToyModel, wait_until_done
+from tests.simulator.stored_run import read_commit_log
 
 QUICK = replace(SETTINGS, grace_seconds=0.3)
 

@@ -7,8 +7,8 @@ import pytest
 
 from gradientmail_core.gossip import garbage_collection, round
 from gradientmail_core.gossip.round import GossipRound
-from gradientmail_core.tools.sim.gossip_node import NoisyQuadratic
-from gradientmail_core.tools.sim.random_gossip_runs import Fault, draw_scenario, run_scenario
+from tests.simulator.gossip_node import NoisyQuadratic
+from tests.simulator.random_gossip_runs import Fault, draw_scenario, run_scenario
 
 SEEDS = range(8)
 

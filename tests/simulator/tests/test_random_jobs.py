@@ -7,9 +7,9 @@ from gradientmail_core.diloco.aggregator import full_copy_upload
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.ledger import job_ledger
 from gradientmail_core.job.claims import JobClaims
-from gradientmail_core.tools.sim.random_jobs import draw_scenario
-from gradientmail_core.tools.sim.scenario import PoisonModel
-from gradientmail_core.tools.sim.search import run_seed
+from tests.simulator.random_jobs import draw_scenario
+from tests.simulator.scenario import PoisonModel
+from tests.simulator.search import run_seed
 
 
 def find_violation(seeds):

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from gradientmail_core.tools.sim.random_runs import run_scenario, trace_scenario
-from gradientmail_core.tools.sim.scenario import draw_scenario
-from gradientmail_core.tools.sim.store import NetworkConditions
+from tests.simulator.random_runs import run_scenario, trace_scenario
+from tests.simulator.scenario import draw_scenario
+from tests.simulator.store import NetworkConditions
 
 
 def test_run_is_reproducible() -> None:

@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from tests.core.tools.sim.recorded_jobs import JOBS, RECORD, simulate
+from tests.simulator.tests.recorded_jobs import JOBS, RECORD, simulate
 
 
 @pytest.mark.essential

@@ -6,14 +6,14 @@ import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.protocol.keys import ClaimKey, CommitHintKey, HeartbeatKey, SnapshotKey, blob_key
-from gradientmail_core.tools.sim.resource_checks import (
+from tests.simulator.resource_checks import (
     CalmPeriod,
     StoreContents,
     compute_request_budget,
     find_budget_overruns,
     find_excess_objects,
 )
-from gradientmail_core.tools.sim.store import Traffic
+from tests.simulator.store import Traffic
 
 AGED = 30.0
 CALM = StoreContents(

@@ -1,7 +1,7 @@
 import pytest
 
 from gradientmail_core.engine.run import Host
-from gradientmail_core.tools.sim.reused_mailbox import reuse_mailbox
+from tests.simulator.reused_mailbox import reuse_mailbox
 
 
 @pytest.mark.parametrize("algorithm", ["diloco", "gossip", "split_work"])

@@ -3,7 +3,7 @@
 from typing import get_args
 
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
-from gradientmail_core.tools.sim.scenario import DELTA_CODECS, Fault, draw_scenario
+from tests.simulator.scenario import DELTA_CODECS, Fault, draw_scenario
 
 SCENARIOS = [draw_scenario(seed) for seed in range(300)]
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from gradientmail_core.tools.sim import search as module
-from gradientmail_core.tools.sim.random_runs import RunResult
-from gradientmail_core.tools.sim.scenario import Scenario, draw_scenario
-from gradientmail_core.tools.sim.search import Progress, describe_scenario, explain_seed, run_seeds, search
+from tests.simulator import search as module
+from tests.simulator.random_runs import RunResult
+from tests.simulator.scenario import Scenario, draw_scenario
+from tests.simulator.search import Progress, describe_scenario, explain_seed, run_seeds, search
 
 
 def test_processes_give_the_same_results() -> None:

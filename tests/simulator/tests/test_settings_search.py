@@ -10,17 +10,10 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.rounds.merge_cost import MergeCost
 from gradientmail_core.events import BudgetTooSmall, RareMerges
 from gradientmail_core.mailbox.prices import R2, S3, Prices
-from gradientmail_core.tools.sim.fleet import run_fleet
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.settings_search import (
-    Estimate,
-    PlanRequest,
-    make_code,
-    make_fleet,
-    make_steady_fleet,
-    simulate,
-    simulate_default,
-)
+from gradientmail_core.tools.plan.request import PlanRequest, make_code
+from tests.simulator.fleet import run_fleet
+from tests.simulator.node import SimulatedNode
+from tests.simulator.settings_search import Estimate, make_fleet, make_steady_fleet, simulate, simulate_default
 
 SMALL = PlanRequest(parameters=10_000_000, nodes=2, bandwidth=1e8, step_seconds=0.2)
 BILLION = PlanRequest(parameters=1_100_000_000, nodes=4, bandwidth=62.5e6)

@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from gradientmail_core.tools.sim.random_runs import RunResult
-from gradientmail_core.tools.sim.scenario import Freeze, Kill, Scenario, draw_scenario
-from gradientmail_core.tools.sim.shrinking import list_simplifications, shrink
-from gradientmail_core.tools.sim.store import NetworkConditions
+from tests.simulator.random_runs import RunResult
+from tests.simulator.scenario import Freeze, Kill, Scenario, draw_scenario
+from tests.simulator.shrinking import list_simplifications, shrink
+from tests.simulator.store import NetworkConditions
 
 
 def make_result(scenario: Scenario, fails: bool) -> RunResult:

@@ -8,8 +8,8 @@ import pytest
 from gradientmail_core.errors import MailboxUnavailable, PayloadTooLarge
 from gradientmail_core.mailbox.base import CreateOutcome
 from gradientmail_core.mailbox.memory import MemoryMailbox
-from gradientmail_core.tools.sim.store import MAX_WRITE_DELAY_SECONDS, PAGE_KEYS, NetworkConditions, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, VirtualLoop
+from tests.simulator.store import MAX_WRITE_DELAY_SECONDS, PAGE_KEYS, NetworkConditions, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 from tests.virtual import in_virtual_time
 
 

@@ -8,11 +8,11 @@ from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.keys import MANIFEST, commit_key
 from gradientmail_core.protocol.records import digest
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log, read_manifest
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import Place, commit_next_round, create_test_run, make_latest_commit, make_next_record
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import ToyModel
+from tests.simulator.stored_run import find_broken_links, read_commit_log, read_manifest
+from tests.simulator.tests.committed_parameters import read_committed_parameters
+from tests.simulator.virtual_time import VirtualLoop
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from gradientmail_core.tools.sim.virtual_time import Deadlock, VirtualClock, VirtualLoop, run_virtually
+from tests.simulator.virtual_time import Deadlock, VirtualClock, VirtualLoop, run_virtually
 
 DAY = 24 * 3600.0
 

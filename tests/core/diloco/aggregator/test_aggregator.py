@@ -25,10 +25,10 @@ from gradientmail_core.protocol.committed_payloads import get_section, put_secti
 from gradientmail_core.protocol.keys import CommitHintKey, SnapshotKey, blob_key, commit_key
 from gradientmail_core.protocol.records import Estimates, RoundRecord, Section
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.diloco.large_runs import LargeRun, list_events
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Bench, Place, make_next_record
+from tests.simulator.node import wait_until_done
+from tests.simulator.virtual_time import VirtualLoop
 
 PLAIN = replace(SETTINGS, merge=WeightedMean(), outer=SGD(lr=1.0), grace_seconds=3.0)
 MOMENTUM = replace(PLAIN, outer=Nesterov(lr=1.0, momentum=0.5, warmup=0.0, inner_memory=0.0))

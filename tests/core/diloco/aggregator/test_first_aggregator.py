@@ -6,10 +6,10 @@ import pytest
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.keys import ClaimKey
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import run_virtually
 
 
 @pytest.mark.parametrize(("fault", "expected"), [(None, "ab"), ("garbage", "aa"), ("crash", "aa"), ("learner", "aa")])

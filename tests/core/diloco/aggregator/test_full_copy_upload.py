@@ -4,10 +4,10 @@ import asyncio
 
 from gradientmail_core.diloco.rounds.commit_reader import find_full_version
 from gradientmail_core.events import CommitSkipped
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.diloco.large_runs import LargeRun, list_events
+from tests.simulator.node import wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import run_virtually
 
 
 def test_commits_write_two_bits_and_name_an_earlier_copy():

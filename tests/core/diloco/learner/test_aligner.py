@@ -27,9 +27,9 @@ from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import read_fragment
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.diloco.learner.test_learner import LearnerBench, next_commit
 from tests.core.engine.parts import SETTINGS, make_run
+from tests.simulator.node import ToyModel
 
 LAYOUT = make_run(replace(SETTINGS, fragments=1)).layouts[0]
 

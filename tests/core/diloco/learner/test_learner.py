@@ -35,9 +35,9 @@ from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
 from gradientmail_core.protocol.records import RefusalReason, digest
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils import large_arrays
 from tests.core.engine.parts import SETTINGS, make_latest_commit, make_next_record, make_run
+from tests.simulator.node import ToyModel
 
 RUN = make_run()
 FOUR = make_run(replace(SETTINGS, fragments=4))

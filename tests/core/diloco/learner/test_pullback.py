@@ -17,11 +17,11 @@ from gradientmail_core.algorithms.partition import ByBytes
 from gradientmail_core.diloco.learner.aligner import Aligner, AlignmentPolicy
 from gradientmail_core.diloco.learner.pullback import Pullback, compute_pullback
 from gradientmail_core.tensors.model_formats import read_fragment
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
-from gradientmail_core.tools.sim.store import NetworkConditions
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from gradientmail_core.utils import large_arrays
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import ToyModel, wait_until_done
+from tests.simulator.store import NetworkConditions
+from tests.simulator.virtual_time import run_virtually
 
 
 class Bench:

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.learner.training_waits_for_merge import WaitingState, end_wait, start_wait
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
 from tests.core.engine.parts import Place
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.stored_run import read_commit_log
 
 DEFAULT = DiLoCo()
 

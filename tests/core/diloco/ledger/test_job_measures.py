@@ -8,8 +8,8 @@ import torch
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.diloco import node
 from gradientmail_core.protocol.update_checks import Rate
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import ToyModel, wait_until_done
 
 
 class Drift(ToyModel):

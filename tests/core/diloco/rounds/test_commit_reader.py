@@ -37,8 +37,6 @@ from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import encode_fragment
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import (
     SETTINGS,
     TIMEOUTS,
@@ -49,6 +47,8 @@ from tests.core.engine.parts import (
     make_next_record,
     make_run,
 )
+from tests.simulator.node import ToyModel
+from tests.simulator.virtual_time import VirtualLoop
 
 CHANGES = replace(SETTINGS, commit_codec="INT8", full_every=3, outer=SGD())
 

@@ -7,8 +7,8 @@ from gradientmail_core.diloco.rounds.early_uploads import PublishPrompter
 from gradientmail_core.diloco.rounds.takeover_timeout import overdue_after
 from gradientmail_core.protocol.keys import SnapshotKey
 from gradientmail_core.protocol.records import Estimates
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import TIMEOUTS, Bench, Place
+from tests.simulator.virtual_time import VirtualLoop
 
 
 @pytest.fixture

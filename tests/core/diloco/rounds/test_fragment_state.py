@@ -11,10 +11,10 @@ import pytest
 
 from gradientmail_core.diloco.learner.messages import RestoredBase
 from gradientmail_core.protocol.keys import SnapshotKey
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from gradientmail_core.utils import large_arrays, mapped_files
 from gradientmail_core.utils.clock import SystemClock
 from tests.core.engine.parts import SETTINGS, Bench, Place
+from tests.simulator.virtual_time import VirtualLoop
 
 
 @pytest.fixture

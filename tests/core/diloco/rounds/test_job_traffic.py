@@ -11,9 +11,9 @@ from gradientmail_core.events import BudgetLimitsMerges, CostExpected
 from gradientmail_core.mailbox.prices import R2, S3
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.sinks import Reporter
-from gradientmail_core.tools.sim.forecast import _describe_traffic, make_job_fleet
-from gradientmail_core.tools.sim.job_timing import _JobRun
-from gradientmail_core.tools.sim.virtual_time import run_virtually
+from gradientmail_core.tools.plan.forecast import describe_traffic
+from tests.simulator.job_timing import _JobRun, make_job_fleet
+from tests.simulator.virtual_time import run_virtually
 
 
 def simulate(job, **settings):
@@ -56,14 +56,14 @@ def test_checks_of_the_run_are_counted(monkeypatch):
     monkeypatch.setattr(RunGuard, "_find_run", lambda *arguments: checks.append(1) or find_run(*arguments))
     job = make_job(1e6, 2, 100, 300.0, 4)
     timing, _ = simulate(job)
-    traffic = _describe_traffic(job, DiLoCo().for_size(job.parameters), 1.0)
+    traffic = describe_traffic(job, DiLoCo().for_size(job.parameters), 1.0)
     assert len(checks) / job.nodes / timing.seconds == pytest.approx(traffic.idle_reads, rel=0.25)
     assert traffic.idle_dollars > job.prices.cost(traffic.idle_writes, 0, 0)
 
 
 def test_endless_job_is_priced_for_a_week():
     job = make_job(1e6, 2, 100, 1.0, 10**12)
-    cost = _describe_traffic(job, DiLoCo().for_size(job.parameters), 1.0).predict_cost(0, job.steps / 2)
+    cost = describe_traffic(job, DiLoCo().for_size(job.parameters), 1.0).predict_cost(0, job.steps / 2)
     assert "next 7 days" in str(cost)
 
 

@@ -8,8 +8,8 @@ from gradientmail_core.algorithms.merge_interval import LONGEST_BACKUP_INTERVAL
 from gradientmail_core.events import SnapshotRefused
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
-from gradientmail_core.tools.sim.node import ToyModel, wait_until_done
 from tests.core.diloco.jobs import Cluster
+from tests.simulator.node import ToyModel, wait_until_done
 
 
 def start(cluster, name, parameters=60e6, **options):

@@ -11,8 +11,8 @@ from gradientmail_core.diloco.rounds import merge_queue
 from gradientmail_core.diloco.rounds.merge_queue import MergeQueue
 from gradientmail_core.events import RoundCommitted, RoundTakenOver
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place
+from tests.simulator.virtual_time import VirtualClock
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from gradientmail_core.diloco.aggregator.full_copy_upload import FullCopies
 from gradientmail_core.events import CommitSkipped
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import commit_key
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.diloco.large_runs import BANDWIDTH, PARAMETERS, TENSORS, LargeRun, list_events
+from tests.simulator.virtual_time import run_virtually
 
 
 def join_late(killed, differs=range(TENSORS)):

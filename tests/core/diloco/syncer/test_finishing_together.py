@@ -8,8 +8,8 @@ import pytest
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.tools.sim.node import SimulatedNode, wait_until_done
-from tests.core.tools.sim.committed_parameters import read_committed_parameters
+from tests.simulator.node import SimulatedNode, wait_until_done
+from tests.simulator.tests.committed_parameters import read_committed_parameters
 
 STEPS = 50
 

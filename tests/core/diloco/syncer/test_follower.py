@@ -15,8 +15,8 @@ from gradientmail_core.events import RoundTakenOver
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.protocol.keys import ClaimKey, CommitHintKey, SnapshotKey
 from gradientmail_core.protocol.records import Claim, Estimates
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Bench, Place, commit_next_round
+from tests.simulator.virtual_time import VirtualLoop
 
 
 @pytest.fixture

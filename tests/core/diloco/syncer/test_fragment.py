@@ -16,9 +16,9 @@ from gradientmail_core.protocol import records
 from gradientmail_core.protocol.committed_payloads import store_participants
 from gradientmail_core.protocol.keys import CommitHintKey, SnapshotKey
 from gradientmail_core.protocol.records import Participant, Refusal
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import INCARNATION, SETTINGS, Bench, Place, commit_next_round, make_next_record
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualLoop
 
 OTHER = Participant("b", INCARNATION, "9" * 64, 1, 1, 0.5)
 

@@ -5,9 +5,9 @@ import asyncio
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.kept_records import KEPT
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.store import SharedStore, SimulatedStore
-from gradientmail_core.tools.sim.virtual_time import VirtualClock, run_virtually
+from tests.simulator.node import SimulatedNode
+from tests.simulator.store import SharedStore, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, run_virtually
 
 
 class LateStore(SimulatedStore):

@@ -10,9 +10,9 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.events import CommitSkipped, PayloadRestored
 from gradientmail_core.protocol.keys import MissingPayloadKey
 from gradientmail_core.protocol.records import RoundRecord
-from gradientmail_core.tools.sim.node import SimulatedNode
-from gradientmail_core.tools.sim.stored_run import find_broken_links, read_commit_log
 from tests.core.engine.parts import SETTINGS, Place
+from tests.simulator.node import SimulatedNode
+from tests.simulator.stored_run import find_broken_links, read_commit_log
 
 SLOW = replace(SETTINGS, fragments=1, sync_every=100)
 CHANGES = replace(SLOW, commit_codec="INT8", full_every=4)

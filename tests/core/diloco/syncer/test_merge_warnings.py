@@ -5,10 +5,10 @@ import pytest
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.mailbox.prices import OWN_STORE, S3, Prices
 from gradientmail_core.protocol.upload_compression import PayloadUploader
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import run_virtually
 from tests.core.diloco.large_runs import BANDWIDTH, LargeRun, list_events
+from tests.simulator.node import wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import run_virtually
 
 DEAR = Prices("dear", S3.write, S3.read, 20 * S3.egress_byte)
 

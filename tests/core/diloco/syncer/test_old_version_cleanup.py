@@ -22,8 +22,8 @@ from gradientmail_core.protocol.keys import (
     parse_live_key,
 )
 from gradientmail_core.protocol.records import Section, digest
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import TIMEOUTS, Place, create_test_run, make_latest_commit, make_next_record
+from tests.simulator.virtual_time import VirtualLoop
 
 
 class Chain:

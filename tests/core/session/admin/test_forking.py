@@ -19,7 +19,7 @@ from gradientmail_core.protocol.update_checks import Suspect, UpdateChecks, Upda
 from gradientmail_core.session.admin import shrinking
 from gradientmail_core.session.admin.forking import fork_run
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 STEPS = 20
 EVERY_STEP = DiLoCo(sync_every=1, overlap_steps=0)

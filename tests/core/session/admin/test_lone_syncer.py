@@ -4,10 +4,10 @@ from gradientmail_core.events import RoundCommitted, SessionEnded
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.admin.lone_syncer import run_syncer
-from gradientmail_core.tools.sim.node import wait_until_done
-from gradientmail_core.tools.sim.stored_run import read_commit_log
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
 from tests.core.engine.parts import Place
+from tests.simulator.node import wait_until_done
+from tests.simulator.stored_run import read_commit_log
+from tests.simulator.virtual_time import VirtualClock
 
 
 async def run_syncer_at(place: Place, stopping: asyncio.Event) -> int:

@@ -4,7 +4,7 @@ import torch
 from gradientmail_core import Session
 from gradientmail_core.session.driver.callback_states import CALLBACKS, CallbackStates, Stateful
 from gradientmail_core.session.driver.kept_state import Kept
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 @pytest.fixture

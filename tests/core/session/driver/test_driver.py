@@ -7,7 +7,7 @@ from gradientmail_core.adapters.data.stream_source import SequenceSource
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.session.driver.driver import Driver, End, Follow, JobPlan, Jump, Train
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 def open_driver(session, earlier=NO_STEPS, position=0, **options):

@@ -11,8 +11,8 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.session.driver import job_timer
 from gradientmail_core.session.driver.job_timer import StepTimes, is_on_cpu
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.virtual_time import VirtualClock
+from tests.simulator.node import ToyModel
+from tests.simulator.virtual_time import VirtualClock
 
 
 @pytest.mark.parametrize(

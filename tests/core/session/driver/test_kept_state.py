@@ -8,7 +8,7 @@ import torch
 
 from gradientmail_core import Session
 from gradientmail_core.session.driver.kept_state import MAX_STATE_BYTES, Kept, state_key
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from gradientmail_core.events import JobSummary, WorkRepeated
 from gradientmail_core.session import load_latest
 from gradientmail_core.session.driver import job_timer, session_job
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 def train(mailbox, **options):
@@ -81,7 +81,7 @@ def test_survivor_of_a_crash_says_what_it_waits_for(tmp_path, monkeypatch, capsy
     options, events, model = {"mailbox": tmp_path, "split_work": True, "lease_timeout": 3}, [], ToyModel()
     crashing = f"""
 import os, gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 session = gm.Session(ToyModel(), mailbox={str(tmp_path)!r}, split_work=True, lease_timeout=3, node="b", min_nodes=2)
 for step in session.join().split(list(range(40)), epochs=1):
     os._exit(9)

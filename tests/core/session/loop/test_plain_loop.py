@@ -116,7 +116,7 @@ FAILURES = {
 def test_interrupted_program_leaves_soon(tmp_path, error, code, trained, merged):
     program = f"""
 import sys, time
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 model = ToyModel()
 {JOIN}
 for step in range(12):

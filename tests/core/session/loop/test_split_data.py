@@ -5,7 +5,7 @@ from torch.utils.data import DataLoader
 
 from gradientmail_core import Session
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 @pytest.fixture

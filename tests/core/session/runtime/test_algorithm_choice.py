@@ -13,8 +13,8 @@ from gradientmail_core.algorithms.choices import ALGORITHMS
 from gradientmail_core.algorithms.preset import NODE_FIELDS
 from gradientmail_core.engine import node_base
 from gradientmail_core.session.admin.download import download_model
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.released import job_program
+from tests.simulator.node import ToyModel
 
 EARLIER = {
     "standard": {"outer": gm.Nesterov(), "merge": gm.WeightedMean(), "delta_codec": "BF16"},

@@ -10,7 +10,7 @@ import pytest
 import gradientmail_core as gm
 from gradientmail_core.events import GossipRoundFinished, SessionEnded
 from gradientmail_core.protocol.gossip_records import RosterKey
-from gradientmail_core.tools.sim.gossip_node import NoisyQuadratic
+from tests.simulator.gossip_node import NoisyQuadratic
 
 SETTINGS = gm.FactoredGossip(
     sync_every=5, fragments=2, mix2=gm.All(), timeout=20.0, follow=False, global_batch_size=7, delta_codec="F32"

@@ -54,7 +54,7 @@ def test_interrupt_cancels_the_work() -> None:
 PROGRAM = """
 import sys
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 session = gm.Session(ToyModel(), mailbox=sys.argv[1], algorithm=gm.DiLoCo(), node="a", callbacks=[])
 session.join()
 session.step()
@@ -71,7 +71,7 @@ def test_unclosed_session_releases_its_lease_at_exit(tmp_path: Path) -> None:
 FORKING_PROGRAM = """
 import os, sys
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 session = gm.Session(ToyModel(), mailbox="memory://fork", algorithm=gm.DiLoCo(), node="a", callbacks=())
 session.join()

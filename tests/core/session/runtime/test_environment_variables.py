@@ -13,7 +13,7 @@ from gradientmail_core.session.runtime.environment_variables import (
     find_ignored_variables,
     mailbox_from_env,
 )
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 ARGUMENTS = {"node": "a", "syncer": None, "role": "both", "remote_checkpoint_every": None}
 

@@ -2,7 +2,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gradientmail_core import Session
 from gradientmail_core.events import SessionSummary
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 def test_nodes_that_fail_together_do_not_point_at_each_other(tmp_path):

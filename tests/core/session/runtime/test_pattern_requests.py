@@ -4,7 +4,7 @@ import time
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 SETTINGS = gm.DiLoCo(sync_every=4, fragments=2)
 

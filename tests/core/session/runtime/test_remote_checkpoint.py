@@ -16,7 +16,7 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.saved_state import SavedState
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 SETTINGS = gm.DiLoCo(sync_every=4, fragments=1)
 

@@ -10,7 +10,7 @@ from torch import nn
 import gradientmail_core as gm
 from gradientmail_core.events import HandoverSkipped, HandoverTaken
 from gradientmail_core.mailbox.base import list_all
-from gradientmail_core.tools.sim.stored_run import read_commit_log
+from tests.simulator.stored_run import read_commit_log
 
 
 class Trainer:

@@ -10,8 +10,8 @@ from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.session.admin.download import download_model, load_latest
 from gradientmail_core.session.runtime.signed_objects import protect_mailbox
 from gradientmail_core.session.trainings.stage import Stage
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.clock import SystemClock
+from tests.simulator.node import ToyModel
 
 SECRET = "correct horse battery"
 

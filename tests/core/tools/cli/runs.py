@@ -1,7 +1,7 @@
 """Short real runs for the commands' tests."""
 
 from gradientmail_core import DiLoCo, FactoredGossip, Session
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 DILOCO = DiLoCo(sync_every=5, fragments=2, overlap_steps=0, delta_codec="F32")
 GOSSIP = FactoredGossip.global_m1(sync_every=5, fragments=2)

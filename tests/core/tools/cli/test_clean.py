@@ -13,13 +13,13 @@ from gradientmail_core import Session
 from gradientmail_core.errors import ConfigurationError, RunMismatch, RunNotFound
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 MAILBOX = Path(".gradientmail/run")
 SCRIPT = """
 import os, sys
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 for rate in sys.argv[1].split("+"):
     model = ToyModel()

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from gradientmail_core import GradientMailError, Session
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 def test_odd_input(tmp_path, monkeypatch):

@@ -10,8 +10,8 @@ from gradientmail_core import Session
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tools.cli.main import run_command
 from gradientmail_core.tools.cli.project_run import LAST_MAILBOX
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.tools.cli.runs import train
+from tests.simulator.node import ToyModel
 
 
 @pytest.fixture

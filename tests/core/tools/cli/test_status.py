@@ -14,9 +14,9 @@ from gradientmail_core.inspect.job_outcome import JobOutcome, KeptStatus
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.tools.cli import status, status_text
 from gradientmail_core.tools.cli.main import INTERRUPTED, run_command
-from gradientmail_core.tools.sim.node import ToyModel
 from tests.core.mailbox.servers import ACCESS_KEY, SECRET_KEY, S3Server
 from tests.core.tools.cli.runs import DILOCO, GOSSIP, train
+from tests.simulator.node import ToyModel
 
 
 def read_times(place: Path) -> dict[str, int]:

@@ -8,7 +8,7 @@ import pytest
 
 import gradientmail_core as gm
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 PROGRAM = """
 import sys

@@ -10,8 +10,8 @@ from benchmarks.merge_rate import make_job, simulate_in_full
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import encode_fragment
 from gradientmail_core.tensors.zstd_compression import compress
-from gradientmail_core.tools.sim.forecast import forecast_job
-from gradientmail_core.tools.sim.settings_search import INITIAL_BITS, PlanRequest
+from gradientmail_core.tools.plan.forecast import forecast_job
+from gradientmail_core.tools.plan.request import INITIAL_BITS, PlanRequest
 
 ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
 

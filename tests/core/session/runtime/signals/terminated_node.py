@@ -10,7 +10,7 @@ import threading
 import time
 
 import gradientmail_core as gm
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 
 def main() -> None:

@@ -15,8 +15,8 @@ import gradientmail_core as gm
 from gradientmail_core.events import Callback, Event, NodeInterrupted, SessionEnded
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.stored_run import read_commit_log
+from tests.simulator.node import ToyModel
+from tests.simulator.stored_run import read_commit_log
 
 
 def count_merged_steps(mailbox: gm.Mailbox) -> int:

@@ -7,7 +7,7 @@ import pytest
 START = """
 import signal, sys
 from gradientmail_core import Session
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 sys.excepthook = lambda *error: print("the script's hook") or sys.__excepthook__(*error)
 

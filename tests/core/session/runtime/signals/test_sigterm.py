@@ -11,8 +11,8 @@ import pytest
 
 import gradientmail_core as gm
 from gradientmail_core.session.runtime.signals import sigterm
-from gradientmail_core.tools.sim.node import ToyModel
-from gradientmail_core.tools.sim.stored_run import read_commit_log
+from tests.simulator.node import ToyModel
+from tests.simulator.stored_run import read_commit_log
 
 SCRIPT = Path(__file__).with_name("terminated_node.py")
 

@@ -24,7 +24,7 @@ from gradientmail_core.session.runtime.signals.spot_notices import (
     Watcher,
     find_source,
 )
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 Answers = dict[str, str]
 

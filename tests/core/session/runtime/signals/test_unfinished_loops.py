@@ -6,7 +6,7 @@ import pytest
 PROGRAM = """
 import signal, sys
 from gradientmail_core import Session
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 with Session(ToyModel(), mailbox=sys.argv[1], split_work=True) as session:
     for batch in session.split("abcde", epochs=1):
