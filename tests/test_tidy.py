@@ -16,7 +16,8 @@ pytestmark = pytest.mark.essential
 ROOT = Path(__file__).resolve().parent.parent
 CORE = "core/gradientmail_core"
 PLUGINS = ("gradientmail_lightning", "gradientmail_hf", "gradientmail_mlx")
-LIBRARY = (CORE, *PLUGINS)
+SIMULATOR = "tests/simulator"
+"""Its own files follow the rules of the core, unlike the tests in its folder."""
 
 
 # Dataclasses that aren't frozen, and why.
@@ -49,6 +50,10 @@ class Source:
     def is_in(self, *folders: str) -> bool:
         return self.path.startswith(tuple(f"{folder}/" for folder in folders))
 
+    @property
+    def is_simulator(self) -> bool:
+        return self.path.rpartition("/")[0] == SIMULATOR
+
 
 @functools.cache
 def tracked_files() -> tuple[str, ...]:
@@ -73,11 +78,11 @@ def sources() -> tuple[Source, ...]:
 
 
 def library() -> list[Source]:
-    return [source for source in sources() if source.is_in(*LIBRARY)]
+    return [source for source in sources() if source.is_in(CORE, *PLUGINS) or source.is_simulator]
 
 
 def core() -> list[Source]:
-    return [source for source in sources() if source.is_in(CORE)]
+    return [source for source in sources() if source.is_in(CORE) or source.is_simulator]
 
 
 def classes(source: Source) -> Iterator[ast.ClassDef]:
@@ -117,7 +122,7 @@ def test_modules_have_docstrings() -> None:
         source.path
         for source in sources()
         if source.text.strip()
-        and not source.is_in("tests")
+        and (source.is_simulator or not source.is_in("tests"))
         and not source.text.startswith("# %% [markdown]")
         and ast.get_docstring(source.tree) is None
     ]

@@ -5,6 +5,5 @@ node, built on ``virtual_time.py`` and ``store.py``. The other files serve two p
 
 * Testing the protocol. ``scenario.py`` draws settings and faults, ``random_runs.py`` runs them, ``invariants.py`` lists
   the checks, and ``search.py`` tries many seeds.
-* Predicting time, traffic and price. ``fleet.py`` measures many nodes, and ``forecast.py`` computes the figures that
-  ``gradientmail plan`` prints.
+* Measuring time, traffic and price. ``fleet.py`` measures many nodes, and ``job_timing.py`` a job that they share.
 """
