@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from cyclopts import App, CycloptsError, Parameter
+from cyclopts import App, CycloptsError, Group, Parameter
 
 from gradientmail_core.errors import GradientMailError
 
@@ -13,17 +13,20 @@ FAILED = 1
 USAGE_ERROR = 2
 INTERRUPTED = 130
 
-OPTIONS: Final = "Options"
+EVERYDAY: Final = Group("Everyday commands", sort_key=0)
+MORE: Final = Group("More commands", sort_key=1)
+OPTIONS: Final = Group("Options", sort_key=2)
+EVERYDAY_COMMANDS: Final = ("run", "status", "export", "plan")
 COMMANDS: Final = {
     "run": ("run:share_command", "Share a training among machines, without changing it."),
+    "status": ("status:show_status", "Show a run's progress and machines, and list the trainings."),
+    "export": ("export:export_model", "Write the merged model to a file."),
+    "plan": ("plan:plan_run", "Tell how much sooner more machines finish, and what they cost."),
     "compare": ("compare:compare_command", "Check on this computer that a training is shared right."),
     "init": ("init:prepare_training", "Show how to start your training on your machines."),
-    "status": ("status:show_status", "Show a run's progress and machines, and list the trainings."),
     "doctor": ("doctor:check_store", "Check whether a bucket or directory works for a run."),
     "selftest": ("selftest:check_machine", "Check whether training works on this machine's device."),
-    "export": ("export:export_model", "Write the merged model to a file."),
     "fork": ("fork:fork_job", "Start a new run from an earlier model of a job."),
-    "plan": ("plan:plan_run", "Tell how much sooner more machines finish, and what they cost."),
     "gc": ("gc:collect_garbage", "Delete files that crashed machines left behind."),
     "clean": ("clean:clean_up", "Remove trainings, or what your runs have left on hosts."),
     "migrate": ("migrate:migrate_run", "Convert a run of an earlier version."),
@@ -56,7 +59,8 @@ def build_app(*, for_overview: bool = False) -> App:
     )
     for order, (name, (function, summary)) in enumerate(COMMANDS.items()):
         help_text = summary if for_overview else None
-        app.command(f"gradientmail_core.tools.cli.{function}", name=name, help=help_text, sort_key=order)
+        group = EVERYDAY if name in EVERYDAY_COMMANDS else MORE
+        app.command(f"gradientmail_core.tools.cli.{function}", name=name, help=help_text, group=group, sort_key=order)
     app.register_install_completion_command(help="Install completion for bash, zsh or fish.", group=OPTIONS)
     for name in ("--help", "--version"):
         app[name].group = OPTIONS

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from typing import Annotated, Final, Literal
 
-from cyclopts import Parameter
+from cyclopts import Group, Parameter
 
 from gradientmail_core.algorithms.choices import find_algorithm
 from gradientmail_core.errors import ConfigurationError
@@ -41,51 +41,52 @@ from gradientmail_core.utils.limits import check_limit
 from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 
 EXAMPLE: Final = "gradientmail run s3://my-bucket/run-1 -- python train.py"
-HOSTS: Final = "Hosts"
+EVERYDAY: Final = Group("Everyday options", sort_key=0)
+HOSTS: Final = Group("More options for hosts", sort_key=1)
+MORE: Final = Group("More options", sort_key=2)
 
 
 def share_command(
-    url: str | None = None,
+    url: Annotated[str | None, Parameter(group=EVERYDAY)] = None,
     /,
     *,
-    on: Annotated[list[str] | None, Parameter(metavar="HOST", group=HOSTS, json_list=False)] = None,
-    no_local: Annotated[bool, Parameter(group=HOSTS)] = False,
+    on: Annotated[list[str] | None, Parameter(metavar="HOST", group=EVERYDAY, json_list=False)] = None,
+    no_local: Annotated[bool, Parameter(group=EVERYDAY)] = False,
     python: Annotated[str | None, Parameter(metavar="PATH", group=HOSTS)] = None,
     include: Annotated[list[str] | None, Parameter(metavar="PATH", group=HOSTS, json_list=False)] = None,
     exclude: Annotated[list[str] | None, Parameter(metavar="PATTERN", group=HOSTS, json_list=False)] = None,
-    env: Annotated[list[str] | None, Parameter(metavar="NAME", group=HOSTS)] = None,
+    env: Annotated[list[str] | None, Parameter(metavar="NAME", group=EVERYDAY)] = None,
     skip_package: Annotated[list[str] | None, Parameter(metavar="NAME", group=HOSTS)] = None,
     host_folder: Annotated[str | None, Parameter(metavar="PATH", group=HOSTS)] = None,
-    each_gpu: Annotated[bool | None, Parameter(negative="--no-each-gpu")] = None,
-    leave_if_spare: bool = False,
-    when_done: Annotated[str | None, Parameter(metavar="COMMAND")] = None,
-    resume: bool = False,
-    continue_previous: bool = False,
-    algorithm: Annotated[str | None, Parameter(metavar="NAME")] = None,
-    min_nodes: Positive | None = None,
-    node: Annotated[str | None, Parameter(metavar="NAME")] = None,
-    max_cost: Annotated[str | None, Parameter(metavar="DOLLARS")] = None,
-    prefer: Annotated[Literal["quality", "speed"] | None, ONLY_CHOICES] = None,
-    evaluate: Annotated[Literal["once", "all"] | None, ONLY_CHOICES] = None,
-    role: Annotated[Literal["both", "learner"] | None, ONLY_CHOICES] = None,
-    grace: Annotated[str | None, Parameter(metavar="TIME")] = None,
-    secret: Annotated[str | None, Parameter(metavar="FILE")] = None,
-    encrypt: bool = False,
-    split_work: Annotated[bool | None, Parameter(negative="--no-split-work")] = None,
-    own_order: Annotated[bool | None, Parameter(negative="--no-own-order")] = None,
-    follow_run: Annotated[bool | None, Parameter(negative="--no-follow-run")] = None,
-    buffers: Annotated[Literal["statistics", "mean", "local"] | None, ONLY_CHOICES] = None,
-    syncer: Annotated[str | None, Parameter(metavar="NAME")] = None,
-    lease_timeout: Annotated[str | None, Parameter(metavar="TIME")] = None,
+    each_gpu: Annotated[bool | None, Parameter(negative="--no-each-gpu", group=MORE)] = None,
+    leave_if_spare: Annotated[bool, Parameter(group=MORE)] = False,
+    when_done: Annotated[str | None, Parameter(metavar="COMMAND", group=EVERYDAY)] = None,
+    resume: Annotated[bool, Parameter(group=EVERYDAY)] = False,
+    continue_previous: Annotated[bool, Parameter(group=MORE)] = False,
+    algorithm: Annotated[str | None, Parameter(metavar="NAME", group=MORE)] = None,
+    min_nodes: Annotated[Positive | None, Parameter(group=MORE)] = None,
+    node: Annotated[str | None, Parameter(metavar="NAME", group=MORE)] = None,
+    max_cost: Annotated[str | None, Parameter(metavar="DOLLARS", group=MORE)] = None,
+    prefer: Annotated[Literal["quality", "speed"] | None, ONLY_CHOICES, Parameter(group=MORE)] = None,
+    evaluate: Annotated[Literal["once", "all"] | None, ONLY_CHOICES, Parameter(group=MORE)] = None,
+    role: Annotated[Literal["both", "learner"] | None, ONLY_CHOICES, Parameter(group=MORE)] = None,
+    grace: Annotated[str | None, Parameter(metavar="TIME", group=MORE)] = None,
+    secret: Annotated[str | None, Parameter(metavar="FILE", group=MORE)] = None,
+    encrypt: Annotated[bool, Parameter(group=MORE)] = False,
+    split_work: Annotated[bool | None, Parameter(negative="--no-split-work", group=MORE)] = None,
+    own_order: Annotated[bool | None, Parameter(negative="--no-own-order", group=MORE)] = None,
+    follow_run: Annotated[bool | None, Parameter(negative="--no-follow-run", group=MORE)] = None,
+    buffers: Annotated[Literal["statistics", "mean", "local"] | None, ONLY_CHOICES, Parameter(group=MORE)] = None,
+    syncer: Annotated[str | None, Parameter(metavar="NAME", group=MORE)] = None,
+    lease_timeout: Annotated[str | None, Parameter(metavar="TIME", group=MORE)] = None,
     command: Annotated[str, Parameter(show=False)] = "",
 ) -> int:
     """Share a training among machines, without changing it.
 
     Write your usual command after `--`, and name other machines with `--on`. Or give a URL, and run the same line on
-    every machine. It works with any command that ends in
-    a trainer of Hugging Face, Lightning or mlx-lm, such as `trl sft`, `axolotl train`, `llamafactory-cli train`,
-    `swift sft` and `torchrun`, or in an Accelerate loop like those of diffusers. Any other loop is stopped, with the
-    lines to add. The exit code is that of your command.
+    every machine. It works with any command that ends in a trainer of Hugging Face, Lightning or mlx-lm, such as
+    `trl sft`, `axolotl train`, `llamafactory-cli train`, `swift sft` and `torchrun`, or in an Accelerate loop like
+    those of diffusers. Any other loop is stopped, with the lines to add. The exit code is that of your command.
 
     Example: `gradientmail run --on gpu-2 -- python train.py`
 

@@ -1,5 +1,6 @@
 import io
 import pkgutil
+import re
 import sys
 from importlib.metadata import version
 from pathlib import Path
@@ -20,9 +21,20 @@ def test_help_lists_each_command_in_one_line(capsys: pytest.CaptureFixture[str],
     monkeypatch.setenv("COLUMNS", "80")
     assert run_main(monkeypatch, "--help") == 0
     lines = capsys.readouterr().out.splitlines()
-    first = next(number for number, line in enumerate(lines) if "Commands" in line) + 1
-    listed = [line.strip("│ ").split(maxsplit=1) for line in lines[first : first + len(cli.COMMANDS)]]
+    first, end = (next(n for n, line in enumerate(lines) if title in line) for title in ("Everyday", "─ Options"))
+    listed = [line.strip("│ ").split(maxsplit=1) for line in lines[first:end] if line.startswith("│")]
     assert [name for name, _ in listed] == list(cli.COMMANDS) and all(text.endswith(".") for _, text in listed)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "everyday"),
+    [("--help", "run status export plan"), ("run --help", "URL --on --no-local --env --when-done --resume")],
+)
+def test_help_begins_with_the_everyday_choices(arguments, everyday, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    assert cli.run_command(arguments.split()) == 0
+    first_panel = capsys.readouterr().out.split("╭")[1]
+    assert re.findall(r"^│ (\S+)", first_panel, re.MULTILINE) == everyday.split()
 
 
 @pytest.mark.parametrize(("function", "summary"), cli.COMMANDS.values())
