@@ -59,7 +59,7 @@ def compare_command(
     take_turns: bool = False,
     timeout: Duration = 600.0,
     keep: bool = False,
-    cache: Annotated[list[Path] | None, Parameter(negative=())] = None,
+    cache: list[Path] | None = None,
     json: JsonFile = None,
     command: Annotated[str, Parameter(show=False)] = "",
 ) -> int:

@@ -11,7 +11,7 @@ Special cases (Costs):
 import asyncio
 import posixpath
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from gradientmail_core.engine.run import Host
@@ -71,10 +71,6 @@ class CollectedGarbage:
         """Bytes of the removed objects."""
         return sum(figures["bytes"] for figures in self.removed.values())
 
-    def as_json(self) -> dict[str, object]:
-        """Return all fields as a dictionary, for ``--json``."""
-        return {name: getattr(self, name) for name in self.__slots__}
-
 
 def collect_garbage(
     url: ProjectUrl = None,
@@ -100,22 +96,19 @@ def collect_garbage(
     """
     url = find_project_run().url if url is None else url
     with console.status("reading the mailbox") as progress:
-
-        async def collect(connection: Connection) -> CollectedGarbage:
-            return await find_and_delete(
-                connection,
-                progress.update,
-                min_age=older_than,
-                checkpoint_age=checkpoints_older_than,
-                lease_timeout=lease_timeout,
-                dry_run=dry_run,
-            )
-
+        collect = partial(
+            find_and_delete,
+            report_progress=progress.update,
+            min_age=older_than,
+            checkpoint_age=checkpoints_older_than,
+            lease_timeout=lease_timeout,
+            dry_run=dry_run,
+        )
         collected = asyncio.run(run_connected(url, lease_timeout, writes=True, work=collect))
     for line in format_lines(collected):
         console.print(line)
     if json_file is not None:
-        write_json(json_file, collected.as_json())
+        write_json(json_file, asdict(collected))
 
 
 async def find_and_delete(

@@ -120,19 +120,17 @@ def prepare_training(
     variables |= find_profile_variables(mailbox)
     for name in LAUNCH_FILES[start].names:
         _print_heading(f"2. Save this as {name}, next to your script, which it calls train.py")
-        console.print(read_launch_file(name, mailbox, variables), markup=False, highlight=False, soft_wrap=True)
+        console.print(read_launch_file(name, mailbox, variables))
 
     _print_heading("3. Watch the run")
-    console.print(
-        f"gradientmail status {quote_for_shell(mailbox)} --watch", markup=False, highlight=False, soft_wrap=True
-    )
+    console.print(f"gradientmail status {quote_for_shell(mailbox)} --watch")
     _print_heading("Before you pay for a long run, test each kind of machine")
     console.print("gradientmail selftest")
     return exit_code
 
 
 def _print_heading(text: str) -> None:
-    console.print(f"\n{text}\n", style="bold", markup=False, highlight=False)
+    console.print(f"\n{text}\n", style="bold")
 
 
 def ask_mailbox() -> str:
@@ -151,7 +149,7 @@ def ask(question: str, values: Sequence[Value], descriptions: Sequence[str]) -> 
     """
     console.print(f"\n{question}")
     for number, description in enumerate(descriptions, start=1):
-        console.print(f"  {number}  {description}", highlight=False)
+        console.print(f"  {number}  {description}")
     while True:
         answer = console.input("Number: ").strip()
         if answer in values:

@@ -15,7 +15,6 @@ from urllib.parse import quote
 from urllib.request import urlopen
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.utils.number_formatting import format_count
 from gradientmail_core.utils.units import parse_count
 from gradientmail_core.utils.user_text import MAX_TEXT_BYTES, clean_text, read_saved_text
 
@@ -48,15 +47,6 @@ class ModelSize:
     """The source of a guess, such as ``"the name"``. Empty if the number was counted or given."""
     is_whole_model: bool = True
     """False for saved adapters, and for a number that the user has given."""
-
-    def describe_guess(self) -> str:
-        """Return a note that tells the user that the number is a guess, or an empty text if it isn't."""
-        if not self.guessed_from:
-            return ""
-        return (
-            f"{format_count(self.parameters)} parameters is a guess from {self.guessed_from}. "
-            "For a count, pass the model's directory with transformers installed, or use --parameters."
-        )
 
 
 def find_model_size(parameters: int | None, model: str | None, config: Path | None) -> ModelSize:

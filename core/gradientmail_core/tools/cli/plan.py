@@ -136,7 +136,7 @@ def plan_run(
     model: Annotated[str | None, Parameter(metavar="NAME")] = None,
     config: Annotated[Path | None, Parameter(metavar="FILE")] = None,
     dtype: Annotated[Literal["F32", "BF16"], dtype_among("F32", "BF16")] = "F32",
-    lora: Annotated[bool, Parameter(negative="")] = False,
+    lora: bool = False,
     nodes: Positive = 2,
     bandwidth: Bandwidth = 12.5e6,
     latency: Duration | None = None,
@@ -145,7 +145,7 @@ def plan_run(
     steps: Count = 20_000,
     eval_every: Count | None = None,
     eval_seconds: Duration | None = None,
-    cpu: Annotated[bool, Parameter(negative="")] = False,
+    cpu: bool = False,
     store: Store = BY_NAME["s3"],
     measure: Annotated[str | None, Parameter(metavar="URL")] = None,
     max_cost: Budget | None = None,
@@ -187,12 +187,13 @@ def plan_run(
         down: Time until a failed machine is back. The plan adds its download of the model.
         picture: Also draw the comparison. Needs matplotlib.
     """
-    if nodes < 2:
-        raise ConfigurationError("One machine has no other to merge with.", "Use --nodes 2 or more.")
     provider_prices = parse_traffic_price(traffic_price, "--traffic-price")
     size = find_model_size(parameters, model, config)
     if size.guessed_from:
-        console.print(size.describe_guess())
+        console.print(
+            f"{format_count(size.parameters)} parameters is a guess from {size.guessed_from}. "
+            "For a count, pass the model's directory with transformers installed, or use --parameters."
+        )
     if lora and size.is_whole_model:
         console.print(
             "This plan is too pessimistic for LoRA: it counts all parameters of the model. Pass only those of the "

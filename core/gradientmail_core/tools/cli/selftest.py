@@ -11,17 +11,14 @@ import threading
 from collections.abc import Iterator
 from importlib.metadata import version
 from importlib.util import find_spec
-from typing import Annotated, Final, Literal, NamedTuple
-
-from cyclopts import Parameter
+from typing import Final, Literal, NamedTuple
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors import compiled_loops
-from gradientmail_core.tools.cli.shared_options import JsonFile, convert_with
+from gradientmail_core.tools.cli.shared_options import Count, JsonFile
 from gradientmail_core.tools.console import console, write_json
 from gradientmail_core.tools.selftest import checks
 from gradientmail_core.utils import large_arrays
-from gradientmail_core.utils.units import parse_count
 
 CHECK_SECONDS = 300.0
 """A check that takes longer counts as hung. Compiling for a GPU can take minutes on a slow machine."""
@@ -31,8 +28,6 @@ ARRAY_BYTES: Final = 21
 
 SMALL_MODEL: Final = 100_000_000
 LAUNCHER_VARIABLES: Final = ("RANK", "LOCAL_RANK", "WORLD_SIZE")
-
-Count = Annotated[int | None, Parameter(converter=convert_with(parse_count), metavar="N")]
 
 
 class Result(NamedTuple):
@@ -50,7 +45,10 @@ class Result(NamedTuple):
 
 
 def check_machine(
-    *, device: Literal["cuda", "mps", "mlx", "cpu"] | None = None, parameters: Count = None, json_file: JsonFile = None
+    *,
+    device: Literal["cuda", "mps", "mlx", "cpu"] | None = None,
+    parameters: Count = SMALL_MODEL,
+    json_file: JsonFile = None,
 ) -> int:
     """Check whether training works on this machine's device.
 
@@ -62,7 +60,7 @@ def check_machine(
 
     Args:
         device: The device to test. By default, the best one of PyTorch, and MLX if that is installed.
-        parameters: The trained parameters of your model, for the space that it needs. By default 100M.
+        parameters: The trained parameters of your model, for the space that it needs.
     """
     devices = [device] if device is not None else find_devices()
     system = (
@@ -71,7 +69,7 @@ def check_machine(
     system += ", with compiled loops" if compiled_loops.LIBRARY else ", without compiled loops (merges take longer)"
     console.print(f"{system}\n")
 
-    results = [_print_result(check_disk(parameters or SMALL_MODEL))]
+    results = [_print_result(check_disk(parameters))]
     for name in devices:
         console.print()
         results += map(_print_result, run_checks(name))
