@@ -13,8 +13,9 @@ from pathlib import Path
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
+from gradientmail_core.tools.cli.plan import LEAST_USEFUL_SHARE
 from gradientmail_core.tools.plan.request import PlanRequest
-from tests.simulator.settings_search import LEAST_USEFUL_SHARE, Estimate, simulate, simulate_default
+from tests.simulator.settings_search import Estimate, simulate, simulate_default
 
 PARAMETERS = (124_000_000, 1_100_000_000, 7_000_000_000)
 MEGABITS = (50, 200, 1000)

@@ -36,7 +36,7 @@ JOBS = {
 
 
 def simulate_in_full(job: PlanRequest) -> JobTiming:
-    """Simulate every step, node and fragment, with another seed than that of a plan."""
+    """Simulate every step, node and fragment."""
     return time_job(replace(make_job_fleet(job, DiLoCo()), seed=1), job.steps, job.initial_bits)
 
 

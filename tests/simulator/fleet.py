@@ -60,6 +60,7 @@ class Fleet:
         prices: The prices at which the nodes spend their budget.
         slowdown: Multiplies the processor time of merging, in simulations in which merging takes time.
         copy_share: The share of a full copy of the model that remains after compression, in the same simulations.
+        has_frozen_base: Whether a job trains only adapters, which bear more nodes.
     """
 
     nodes: int
@@ -79,6 +80,7 @@ class Fleet:
     trains_on_cpu: bool = False
     slowdown: float = 1.0
     copy_share: float = 1.0
+    has_frozen_base: bool = False
 
 
 @dataclass(frozen=True, slots=True)

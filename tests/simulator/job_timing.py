@@ -82,6 +82,7 @@ def make_job_fleet(request: PlanRequest, settings: DiLoCo) -> Fleet:
         trains_on_cpu=request.trains_on_cpu,
         slowdown=request.slowdown,
         copy_share=request.copy_share,
+        has_frozen_base=request.is_lora,
     )
 
 
@@ -145,7 +146,10 @@ class _JobRun(FleetRun):
     def _make_model(self) -> ToyModel:
         """Return a tiny model with enough tensors to be uploaded like a real one: the smallest first, then in parts."""
         pieces = 2 ** max(math.ceil(-math.log2(SMALL_SHARE * self._fragments)), 0)
-        return ScaledModel(self._fragments * pieces, SCALED_ELEMENTS // pieces, self._fleet.parameters)
+        model = ScaledModel(self._fragments * pieces, SCALED_ELEMENTS // pieces, self._fleet.parameters)
+        if self._fleet.has_frozen_base:
+            model.frozen_fingerprint = "0" * 64
+        return model
 
     def _simulated_bytes(self, key: str, body: Body) -> int:
         """Return the bytes that an object counts for, after compression of the initial model and of full copies."""

@@ -176,8 +176,10 @@ def forecast_job(request: PlanRequest) -> Forecast:
     )
 
     # The machines upload the initial model while the merges leave their connections free, and the rest at the end.
+    # A job is for one node because its merges fill the connection.
     initial_bytes = request.parameters * request.initial_bits / 8 / request.nodes
-    upload_seconds = max((initial_bytes + bytes_up) / request.bandwidth - training_seconds, 0.0)
+    free_seconds = 0.0 if sharing.is_for_one_node else max(training_seconds - bytes_up / request.bandwidth, 0.0)
+    upload_seconds = max(initial_bytes / request.bandwidth - free_seconds, 0.0)
     last_merge_seconds = 2 * sharing.link_seconds + sharing.work_seconds  # deltas go up, then results come down
     leaving_seconds = LEAVING_TRIPS * request.round_trip_seconds + last_merge_seconds + upload_seconds
     digest_seconds = request.parameters * request.slowdown * PASS_SECONDS

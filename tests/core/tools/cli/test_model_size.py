@@ -46,7 +46,7 @@ def save_config(folder, config, encoding="utf-8"):
 def test_transformers_counts_exactly(config, kind, architecture, count, tmp_path):
     path = save_config(tmp_path, {**config, "model_type": kind, "architectures": [architecture]})
     assert count_parameters(path) == ModelSize(count)
-    assert not count_parameters(tmp_path).describe_guess()
+    assert not count_parameters(tmp_path).guessed_from
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_transformers_counts_exactly(config, kind, architecture, count, tmp_path
 def test_guess_is_close_and_says_so(config, published, tolerance, tmp_path):
     size = count_parameters(save_config(tmp_path, config))
     assert size.parameters == pytest.approx(published, rel=tolerance)
-    assert "is a guess from the sizes in config.json" in size.describe_guess()
+    assert size.guessed_from == "the sizes in config.json"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

@@ -49,7 +49,7 @@ def test_plan_advises_against_a_second_machine(options: str, reason: str, capsys
     assert "day" not in output and "Use:" not in output
 
 
-@pytest.mark.parametrize(("steps", "is_worth_it"), [(200, False), pytest.param(1000, True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("steps", "is_worth_it"), [(200, False), (1000, True)])
 def test_plan_names_the_default_budget_if_that_makes_merges_rare(steps, is_worth_it, capsys):
     options = ["plan", "--parameters", "1B", "--bandwidth", "1Gbit", "--steps", str(steps)]
     assert run_command(options) == 0
@@ -157,7 +157,6 @@ def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.Cap
     assert worth is not None and 1.2 < float(worth[1]) < 2 and "2 of your 4 machines" in output
 
 
-@pytest.mark.soak
 def test_only_training_on_the_processor_depends_on_this_computer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -185,9 +184,17 @@ def test_plan_says_when_it_takes_a_whole_model_for_adapters(capsys, options, say
 
 @pytest.mark.parametrize(
     "option",
-    ["--nodes=100000", "--steps=1T", "--step-seconds=1e-9", "--bandwidth=1bit", "--latency=1h", "--eval-every=5"],
+    [
+        "--nodes=1",
+        "--nodes=100000",
+        "--steps=1T",
+        "--step-seconds=1e-9",
+        "--bandwidth=1bit",
+        "--latency=1h",
+        "--eval-every=5",
+    ],
 )
-def test_absurd_values_are_refused_before_any_simulation(option, monkeypatch):
+def test_absurd_values_are_refused_before_any_forecast(option, monkeypatch):
     monkeypatch.delattr("gradientmail_core.tools.cli.plan.forecast_job")
     with pytest.raises(ConfigurationError, match=option.partition("=")[0]):
         run_command(["plan", "--parameters=1M", option])

@@ -26,7 +26,6 @@ def test_more_machines_finish_sooner():
     assert 1.6 < two.speed_up < 2 < four.speed_up < 4
 
 
-@pytest.mark.soak
 def test_slow_processor_takes_more_of_the_training():
     fast = PlanRequest(80_000_000, 2, bandwidth=5e6, step_seconds=2.0, steps=160, trains_on_cpu=True)
     assert 160 < predict(fast).seconds < predict(replace(fast, slowdown=5.0)).seconds / 1.1
@@ -46,7 +45,7 @@ def test_slow_processor_takes_more_of_the_training():
     ids=["processor", "link and budget", "growing interval"],
 )
 @pytest.mark.soak
-def test_shortcuts_agree_with_a_simulation_of_all_steps(job):
+def test_long_jobs_agree_with_a_simulation_of_all_steps(job):
     short = predict(job)
     whole = simulate_in_full(job)
     dollars = job.prices.cost(whole.traffic.puts + whole.traffic.lists, whole.traffic.gets, whole.traffic.bytes_down)
@@ -106,10 +105,9 @@ def test_initial_model_takes_the_time_of_its_stored_bytes(monkeypatch):
     assert forecast_job(slow).seconds - plain.seconds == pytest.approx(added_bytes / 2 / slow.bandwidth, rel=0.2)
 
 
-@pytest.mark.soak
-def test_rates_are_those_of_all_machines_although_fewer_are_simulated():
-    many = predict(make_job(40e6, 32, 200, 4.0, 27_000))
+def test_rates_are_those_of_all_machines():
+    many = predict(replace(make_job(40e6, 32, 200, 4.0, 27_000), is_lora=True))
     middle = many.rhythms[0]
     delta_bytes = 40e6 * 2.125 / 8
-    assert (many.simulated_nodes, many.paying_nodes, middle.interval) == (8, 32, 27_000 // 100 // 32)
+    assert (many.paying_nodes, middle.interval) == (32, 27_000 // 100 // 32)
     assert middle.bytes_down == pytest.approx(2 * delta_bytes * 31 / 32 * 86_400 / (4.0 * middle.interval))

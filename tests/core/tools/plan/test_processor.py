@@ -1,4 +1,4 @@
-"""A plan scales the simulator's times of merging by a copy in this computer's memory."""
+"""A plan scales the reference times of merging by a copy in this computer's memory."""
 
 from itertools import accumulate
 from types import SimpleNamespace
