@@ -8,7 +8,7 @@ The packages, from the bottom up:
 * ``job``: decides which node trains which step.
 * ``session``: what a training loop calls. The trainers' plugins reach it through ``plugin``.
 * ``launcher`` and ``hosts``: ``gradientmail run``, on this computer and over ssh.
-* ``tools``: the command line and the simulator.
+* ``tools``: the command line.
 
 Read ``session/session.py`` first. ``docs/architecture.md`` follows one step and one update through all of them.
 """
