@@ -16,6 +16,7 @@ pytestmark = pytest.mark.essential
 ROOT = Path(__file__).resolve().parent.parent
 CORE = "core/gradientmail_core"
 PLUGINS = ("gradientmail_lightning", "gradientmail_hf", "gradientmail_mlx")
+LIBRARY = (CORE, *PLUGINS)
 SIMULATOR = "tests/simulator"
 """Its own files follow the rules of the core, unlike the tests in its folder."""
 
@@ -78,7 +79,7 @@ def sources() -> tuple[Source, ...]:
 
 
 def library() -> list[Source]:
-    return [source for source in sources() if source.is_in(CORE, *PLUGINS) or source.is_simulator]
+    return [source for source in sources() if source.is_in(*LIBRARY) or source.is_simulator]
 
 
 def core() -> list[Source]:
