@@ -273,7 +273,8 @@ class _Sharing:
         """A node's steps during a merge, for transfers, computing and latencies."""
         request = self.request
         seconds = count_busy_seconds(self.link_seconds, self.work_seconds, spares_processor=request.trains_on_cpu)
-        return math.ceil((seconds + ROUND_TRIPS * request.round_trip_seconds) / request.step_seconds)
+        training_seconds = seconds + ROUND_TRIPS * request.round_trip_seconds - self.pause_seconds
+        return math.ceil(training_seconds / request.step_seconds)
 
     @property
     def affordable_steps(self) -> int:
