@@ -6,7 +6,7 @@ from pathlib import Path
 from gradientmail_core import DiLoCo, MemoryMailbox, Session
 from gradientmail_core.sinks import OpenTelemetry, TensorBoard
 from gradientmail_core.tools.cli.main import run_command
-from gradientmail_core.tools.sim.node import ToyModel
+from tests.simulator.node import ToyModel
 
 options = {"secret": "correct horse battery", "encrypt": True, "callbacks": [TensorBoard("curves"), OpenTelemetry()]}
 with Session(ToyModel(), mailbox=MemoryMailbox(), algorithm=DiLoCo(sync_every=2), **options) as session:  # type: ignore[arg-type]  # a session's arguments

@@ -12,12 +12,12 @@ import pytest
 from gradientmail_core import Session, open_mailbox
 from gradientmail_core.mailbox import ListBeforeReadMailbox, RetryingMailbox, RetryPolicy, SingleWriterMailbox
 from gradientmail_core.tools.cli.doctor import check_store
-from gradientmail_core.tools.sim.node import ToyModel
 from gradientmail_core.utils.clock import SystemClock
 from tests.core.mailbox import contract
 from tests.core.mailbox.objectstore.scripted import scripted
 from tests.core.mailbox.providers import BUCKET, PROFILES, Bucket, write_google_account
 from tests.scenarios.test_object_stores import SETTINGS, STEPS, TrainingResult, check_nothing_was_lost
+from tests.simulator.node import ToyModel
 
 QUICK = RetryPolicy(first_wait=0.005, max_wait=0.02, retries_per_second=10_000.0)
 QUICK_SCENARIOS = (contract.written_objects_can_be_read, contract.create_has_one_winner)

@@ -17,10 +17,10 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tools.sim.node import wait_until_done
 from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.large_arrays import MIN_LARGE_BYTES, ArrayPool
 from tests.core.engine.parts import Place
+from tests.simulator.node import wait_until_done
 
 SIZE = MIN_LARGE_BYTES // 4
 

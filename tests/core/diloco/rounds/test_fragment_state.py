@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.protocol.keys import SnapshotKey
-from gradientmail_core.tools.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import SETTINGS, Bench, Place
+from tests.simulator.virtual_time import VirtualLoop
 
 
 @pytest.fixture
