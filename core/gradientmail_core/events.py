@@ -1058,25 +1058,12 @@ class CommitSkipped:
 
 @dataclass(frozen=True, slots=True)
 class InitialModelIncomplete:
-    """This node can't finish uploading the run's initial model: it ``is_leaving``, or its disk has failed.
-
-    Attributes:
-        is_leaving: True if this node leaves before the upload is complete. False if its disk for temporary files has
-            failed with a part that wasn't uploaded yet.
-    """
-
-    is_leaving: bool
+    """This node leaves before it has finished uploading the run's initial model."""
 
     def __str__(self) -> str:
-        remedy = "start the training script once more, on any machine: it uploads the rest"
-        if self.is_leaving:
-            return (
-                "leaving before the initial model is completely uploaded. Unless another node uploads it, the run "
-                f"can't be exported. Then {remedy}"
-            )
         return (
-            "a part of the initial model was lost with the disk for temporary files, before it was uploaded. Storing "
-            f"the merged parameters in its place. If this node fails before that, {remedy}"
+            "leaving before the initial model is completely uploaded. Unless another node uploads it, the run can't be "
+            "exported. Then start the training script once more, on any machine: it uploads the rest"
         )
 
 

@@ -690,7 +690,7 @@ class Node(NodeBase[Learner]):
         )
         await final.catch_up(patience)
         if self._base is not None and self._base.parts_left:
-            self._host.emit(InitialModelIncomplete(is_leaving=True))
+            self._host.emit(InitialModelIncomplete())
         await asyncio.gather(*(self._run_at_most(patience, fragment.write_hint()) for fragment in self.fragments))
         await self._heartbeats.send("x")  # has left
         if not self._leaving.is_hurried and not self._has_finished_job:
@@ -703,7 +703,7 @@ class Node(NodeBase[Learner]):
         If training had finished but the initial parameters aren't all uploaded, warn that the run can't be exported.
         """
         if self.run_view.leaving == FINISHED and self._base is not None and self._base.parts_left:
-            self._host.emit(InitialModelIncomplete(is_leaving=True))
+            self._host.emit(InitialModelIncomplete())
         await super().abort(reason)
 
     async def _wait_for_base_upload(self, patience: float) -> None:

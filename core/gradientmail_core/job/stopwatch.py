@@ -46,7 +46,7 @@ def divide_command(
 
     Args:
         script_seconds: How long the script had run when it began to join, without any wait for its launcher.
-        queued_seconds: How long it has waited for a core. The launcher, ssh and rsync may have taken that.
+        queued_seconds: How long it has waited for a core. The launcher and ssh may have taken that.
         launcher_seconds: For how long the launcher has delayed it.
         joining_seconds: The time from then until the job was open.
     """

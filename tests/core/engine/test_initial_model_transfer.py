@@ -95,10 +95,6 @@ def lose_initial_model(node):
     missing.update({number: replace(held, values=0 * held.values) for number, held in missing.items()})
 
 
-def list_warnings(node):
-    return [event.is_leaving for event in list_events(node, InitialModelIncomplete)]
-
-
 def test_spoiled_initial_model_ends_its_node_and_another_one_takes_over():
     async def main(loop):
         run = LargeRun(loop)
@@ -124,7 +120,6 @@ def test_node_without_time_for_the_upload_says_how_to_complete_it():
         node.notice_preemption(4.0)
         await wait_until_done([node])
         assert "start the training script once more" in str(list_events(node, InitialModelIncomplete)[-1])
-        assert list_warnings(node)[-1]
         again = run.start("a", steps=2)
         await wait_until_done([again])
         assert await run.exports(again) and not list_events(again, CommitSkipped)
@@ -138,7 +133,7 @@ def test_node_that_gives_up_on_the_store_says_how_to_complete_the_upload():
         await asyncio.sleep(12.0)
         node.mailbox.is_online = False
         await node.engine.leave_or_abort(5.0)
-        assert list_warnings(node) == [True]
+        assert len(list_events(node, InitialModelIncomplete)) == 1
         await node.kill()
 
     run_virtually(main)
