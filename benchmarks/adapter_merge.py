@@ -48,7 +48,7 @@ def train(folder: str, steps: int, step_seconds: float, seed: int) -> dict[str, 
     copies = [parameter.clone() for parameter in trained]
     settings = DiLoCo(prefer="speed", delta_codec="INT2").for_size(model.schema.elements)  # as on a usual link
     torch.manual_seed(seed)
-    with patch("gradientmail_core.session.session.is_on_cpu", return_value=False):
+    with patch("gradientmail_core.session.participant.is_on_cpu", return_value=False):
         session = Session(
             model, mailbox=folder, algorithm=settings, split_work=True, min_nodes=2, callbacks=[events.append]
         )

@@ -115,7 +115,7 @@ def train(options: argparse.Namespace, url: str, log: Path, min_nodes: int) -> N
     write(memory=measure_memory(os.getpid()))
     while not log.with_suffix(".go").exists():
         time.sleep(POLL_SECONDS / 10)
-    with patch("gradientmail_core.session.session.is_on_cpu", return_value=False):
+    with patch("gradientmail_core.session.participant.is_on_cpu", return_value=False):
         session = Session(model, mailbox=meter, node=log.name, split_work=True, min_nodes=min_nodes)
     with session:
         for _ in session.split(range(options.steps), epochs=1):

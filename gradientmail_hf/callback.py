@@ -220,7 +220,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         if not hasattr(self._run.trainer, internals.RUN_EPOCH):
             self._mode.leave_if_stopped()
 
-        session = self._training.node.session if self._training.node is not None else None
+        session = self._training.node.participant if self._training.node is not None else None
         if session is None or not state.is_world_process_zero:
             return
         progress = Progress(

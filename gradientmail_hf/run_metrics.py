@@ -5,8 +5,8 @@ from typing import Any, Final
 
 from transformers import Trainer, TrainerState
 
+from gradientmail_core import Session
 from gradientmail_core.plugin import Training
-from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.runtime.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 
 _TOTALS: Final = ("epoch", "num_tokens", "num_input_tokens_seen", "train_runtime")
@@ -32,7 +32,7 @@ class RunMetrics:
         """Forget the metrics of the previous training."""
         self._latest = {}
 
-    def keep_for_summary(self, node: NodeSession) -> None:
+    def keep_for_summary(self, node: Session) -> None:
         """Keep the last metrics of a node that has just left, for the summary that the trainer logs at its end."""
         self._latest = node.metrics()
         self.awaits_summary = True

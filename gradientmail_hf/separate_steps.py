@@ -5,10 +5,11 @@ from collections.abc import Mapping
 
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
+from gradientmail_core import Session
 from gradientmail_core.adapters.data.torch_elastic_batches import CommonOrder
 from gradientmail_core.adapters.data.torch_sampler_seeding import describe_fixed_order
 from gradientmail_core.plugin import TrainerOptions
-from gradientmail_core.session.node_session import NodeSession, describe_overtaken
+from gradientmail_core.session.runtime.step_plan import describe_overtaken
 from gradientmail_hf import data, late_join
 from gradientmail_hf.internals import Method
 from gradientmail_hf.local_checkpoint_file import Progress
@@ -74,7 +75,7 @@ class SeparateSteps(TrainingMode):
     # -- data ----------------------------------------------------------------------------------------------
 
     @property
-    def _node(self) -> NodeSession:
+    def _node(self) -> Session:
         assert self._training.node is not None, "join comes first"
         return self._training.node
 
@@ -102,7 +103,7 @@ class SeparateSteps(TrainingMode):
             return
 
         options = self._options
-        seed = self._node.run_on_leader(lambda session: session.data_seed(script_seed))
+        seed = self._node.run_on_leader(lambda leader: leader.data_seed(script_seed))
         has_global_batch = options.algorithm.global_batch_size is not None
         must_be_reproducible = has_global_batch or options.remote_checkpoint_every is not None
         if seed != script_seed or must_be_reproducible:

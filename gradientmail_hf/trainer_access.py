@@ -20,7 +20,7 @@ from gradientmail_core.adapters.torch.optimizer_step_hooks import is_skipped, re
 from gradientmail_core.plugin import Identity, TrainerOptions, Training
 from gradientmail_core.plugin.torch import TorchAccess
 from gradientmail_core.protocol.description_record import Description
-from gradientmail_core.session.node_session import NodeProcesses, SingleProcess
+from gradientmail_core.session.processes import NodeProcesses, SingleProcess
 from gradientmail_core.session.trainings.earlier_trainings import Recipe
 from gradientmail_core.session.trainings.evidence import add_command
 from gradientmail_core.session.trainings.machine_options import select_values

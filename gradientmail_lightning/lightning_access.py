@@ -10,7 +10,7 @@ from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.plugin import Identity, TrainerOptions
 from gradientmail_core.plugin.torch import TorchAccess
 from gradientmail_core.protocol.description_record import Description
-from gradientmail_core.session.node_session import NodeProcesses
+from gradientmail_core.session.processes import NodeProcesses
 from gradientmail_core.session.trainings.evidence import add_command
 from gradientmail_lightning import internals
 from gradientmail_lightning.late_join import count_steps

@@ -8,7 +8,7 @@ import torch
 from gradientmail_core import ConfigurationError
 from gradientmail_core.adapters.torch.distributed import TorchProcesses
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.session.node_session import NodeProcesses
+from gradientmail_core.session.processes import NodeProcesses
 from gradientmail_lightning.strategy import GradientMailMixin
 
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 
 from torch.utils.data import DataLoader
 
+from gradientmail_core import Session
 from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
 from gradientmail_core.adapters.data.torch_elastic_batches import CommonOrder
 from gradientmail_core.adapters.data.torch_sampler_seeding import describe_fixed_order
 from gradientmail_core.plugin import TrainerOptions, Training
-from gradientmail_core.session.node_session import NodeSession
 from gradientmail_lightning import internals
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.global_batch_order import follow_common_order
@@ -196,7 +196,7 @@ class SeparateSteps:
         self._elastic_loaders.mark_trained()
         self._shared_datasets.mark_trained()
 
-    def note_batch_share(self, node: NodeSession) -> None:
+    def note_batch_share(self, node: Session) -> None:
         """Remember the node's current share of the global batch, for batches that are loaded outside of a run."""
         self._batch_share = node.batch_share
 
@@ -226,7 +226,7 @@ class SeparateSteps:
 
     # -- the order of the data -----------------------------------------------------------------------------
 
-    def _choose_order(self, node: NodeSession, trainer: "Trainer", replica: Replica) -> None:
+    def _choose_order(self, node: Session, trainer: "Trainer", replica: Replica) -> None:
         """After joining, let the loaders read the order of all nodes, or else the node's own order.
 
         The loaders restart if their order changes. Warns if a loader's order is fixed.
@@ -240,9 +240,9 @@ class SeparateSteps:
         if node.is_leader and self._shuffled_loaders.why_fixed is not None:
             self._messages.warn(describe_fixed_order(self._shuffled_loaders.why_fixed))
 
-    def _shuffle(self, node: NodeSession) -> bool:
+    def _shuffle(self, node: Session) -> bool:
         """Seed the new train loaders with this node's own seed. Return whether that has changed their order."""
-        return self._shuffled_loaders.shuffle(lambda seed: node.run_on_leader(lambda session: session.data_seed(seed)))
+        return self._shuffled_loaders.shuffle(lambda seed: node.run_on_leader(lambda leader: leader.data_seed(seed)))
 
     def _share_order(self, trainer: "Trainer", replica: Replica) -> bool:
         """With a global batch, let the train loader read the order that all nodes read. Return whether it does."""
@@ -275,7 +275,7 @@ class SeparateSteps:
 
     # -- called by the loaders -----------------------------------------------------------------------------
 
-    def _join_for_data(self, trainer: "Trainer") -> NodeSession | None:
+    def _join_for_data(self, trainer: "Trainer") -> Session | None:
         """Return the node's session for a shared dataset, after joining early if allowed; None outside of a run."""
         if self._training.node is None and self._early_join is not None and not trainer.fit_loop.skip:
             self._early_join(trainer)

@@ -25,7 +25,7 @@ from gradientmail_core.adapters.data.shared_queue_dataset import (
 )
 from gradientmail_core.adapters.data.torch_elastic_batches import BatchSizeFn
 from gradientmail_core.patterns.shared_passes import SharedPasses
-from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session.participant import Participant
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_lightning.internals import interruptible_waits
 from gradientmail_lightning.late_join import fast_forward_epochs
@@ -33,7 +33,7 @@ from gradientmail_lightning.late_join import fast_forward_epochs
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-JoinFn: TypeAlias = Callable[["Trainer"], NodeSession | None]
+JoinFn: TypeAlias = Callable[["Trainer"], Session | None]
 """Returns the node's session, and joins the run before if necessary; None outside of a run."""
 
 
@@ -133,18 +133,18 @@ class SharedDatasets:
         if node is None:
             return False
         epoch = trainer.current_epoch if _is_epoch_one_pass(trainer) else 0
-        number = node.run_on_leader(lambda session: self._start_pass(session, dataset, epoch))
+        number = node.run_on_leader(lambda leader: self._start_pass(leader, dataset, epoch))
         self._newest_pass = max(self._newest_pass, number)
         return True
 
-    def _start_pass(self, session: Session, dataset: SharedQueueDataset[object], epoch: int) -> int:
+    def _start_pass(self, leader: Participant, dataset: SharedQueueDataset[object], epoch: int) -> int:
         """On the first process, continue or start a pass that is no earlier than ``epoch``, and return its number.
 
         The first call for a dataset opens its queue in the run, and restores its saved state.
         """
         with interruptible_waits():
             if dataset.name not in self._passes:
-                passes = session.shared_passes(len(dataset), name=dataset.name, block=dataset.block)
+                passes = leader.shared_passes(len(dataset), name=dataset.name, block=dataset.block)
                 saved = self._saved.get(dataset.name)
                 if isinstance(saved, dict):
                     passes.load_state_dict(saved)

@@ -12,11 +12,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from gradientmail_core import Session
 from gradientmail_core.adapters.data.torch_batches import measure_batch
 from gradientmail_core.adapters.torch.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.plugin import Training
-from gradientmail_core.session.node_session import NodeSession, describe_overtaken
 from gradientmail_core.session.runtime.metrics import MERGE_METRICS, METRIC_PREFIX
+from gradientmail_core.session.runtime.step_plan import describe_overtaken
 from gradientmail_lightning import internals
 from gradientmail_lightning.late_join import count_steps
 from gradientmail_lightning.messages import Messages
@@ -55,7 +56,7 @@ class StepCounter:
         shared_job: SharedJob,
         messages: Messages,
         tokens: TokenCounter | None,
-        after_step: Callable[[NodeSession], None],
+        after_step: Callable[[Session], None],
     ) -> None:
         self._training = training
         self._shared_job = shared_job
@@ -102,14 +103,14 @@ class StepCounter:
         self.has_stepped = False
         self._is_batch_counted = False
 
-    def begin_batch(self, node: NodeSession, batch: object) -> None:
+    def begin_batch(self, node: Session, batch: object) -> None:
         """Report the size of a batch before it is trained on. It is None if the module fetches its batches itself."""
         self.has_stepped = False
         self._is_batch_counted = batch is not None
         if self._is_batch_counted:
             node.add_samples(*measure_batch(batch, self._tokens))
 
-    def finish_batch(self, node: NodeSession, trainer: "Trainer", module: "LightningModule", batch: object) -> None:
+    def finish_batch(self, node: Session, trainer: "Trainer", module: "LightningModule", batch: object) -> None:
         """Report a step if an optimizer stepped in this batch. That may load merged parameters, or wait for nodes."""
         if not self._is_batch_counted and batch is not None:
             node.add_samples(*measure_batch(batch, self._tokens))
@@ -125,7 +126,7 @@ class StepCounter:
             # Lightning has divided it by the number of batches in a step.
             self._training.node.report_loss(loss * trainer.accumulate_grad_batches)
 
-    def _report_step(self, node: NodeSession, trainer: "Trainer", module: "LightningModule") -> bool:
+    def _report_step(self, node: Session, trainer: "Trainer", module: "LightningModule") -> bool:
         """Let the session count a step, stop the trainer if the node must leave, and log the metrics that are due.
 
         Returns:

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, ClassVar
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from gradientmail_core import ConfigurationError, Mailbox, Session
+from gradientmail_core import ConfigurationError, Mailbox
 from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
 from gradientmail_core.adapters.torch.distributed import ask_leader
 from gradientmail_core.adapters.torch.model import TorchModel
@@ -39,7 +39,8 @@ from gradientmail_core.plugin import TrainerOptions, Training
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.node_session import NodeProcesses, SingleProcess
+from gradientmail_core.session.participant import Participant
+from gradientmail_core.session.processes import NodeProcesses, SingleProcess
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.environment_variables import SettingValue, algorithm_from_settings
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION
@@ -359,9 +360,9 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     # -- the run -------------------------------------------------------------------------------------------
 
     @property
-    def session(self) -> Session | None:
-        """The session, on the node's first process and while it is in a run."""
-        return self._training.node.session if self._training.node is not None else None
+    def session(self) -> Participant | None:
+        """The node's part in the run, on its first process and while it is in a run."""
+        return self._training.node.participant if self._training.node is not None else None
 
     @property
     def replica(self) -> tuple[int, int]:
@@ -373,7 +374,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._note_progress(self.session)
         return dict(self._progress)
 
-    def _note_progress(self, session: Session | None) -> None:
+    def _note_progress(self, session: Participant | None) -> None:
         """Remember the session's step and round for :meth:`progress`. Without a session, keep the earlier ones."""
         if session is not None:
             self._progress = {"node": self.node, "global_step": session.global_step, "rounds": session.rounds_seen}
@@ -418,7 +419,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._step_counter.reset_batch()
         self._last_checkpoints.watch(adapter)
 
-    def _forget_run(self, session: Session | None) -> None:
+    def _forget_run(self, session: Participant | None) -> None:
         """Drop the state of the run that the node has left. Only the last progress of its ``session`` is kept."""
         self._note_progress(session)
         self._evaluation.pop_all()  # after an exception, abort() has restored the parameters

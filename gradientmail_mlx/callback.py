@@ -20,9 +20,10 @@ from gradientmail_core import ConfigurationError, Mailbox, Session
 from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback, join_names
+from gradientmail_core.plugin.options import SessionOptions
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.node_session import NodeSession, SingleProcess
+from gradientmail_core.session.processes import SingleProcess
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
@@ -224,7 +225,7 @@ def _check_session(session: object) -> None:
         )
 
 
-def _open_node(session: Session, args: mlx_trainer.TrainingArgs, optimizer: Optimizer | None) -> NodeSession:
+def _open_node(session: Session, args: mlx_trainer.TrainingArgs, optimizer: Optimizer | None) -> Session:
     """Wrap a user's joined ``session`` for a loop in which this node makes all steps of ``args`` itself.
 
     Raises:
@@ -236,7 +237,7 @@ def _open_node(session: Session, args: mlx_trainer.TrainingArgs, optimizer: Opti
     processes = mx.distributed.init().size()
     if processes > 1:
         raise ConfigurationError(f"This node has {processes} processes.", "Pass mailbox= instead of a session.")
-    node = NodeSession(SingleProcess(model), lambda _: session)
+    node = Session.for_trainer(SingleProcess(model), SessionOptions(session).make_participant)
     node.join()
     node.expect_steps(args.iters // args.grad_accumulation_steps, follows_run=True)
     expect_end_of_others(node, args)

@@ -22,7 +22,6 @@ from mlx_lm.tuner.callbacks import TrainingCallback
 from gradientmail_core import ConfigurationError, Session
 from gradientmail_core.adapters.mlx.model import MlxModel
 from gradientmail_core.plugin.options import check_data_options
-from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
 from gradientmail_mlx import data
@@ -64,7 +63,7 @@ class NodeCallback(TrainingCallback, ABC):
 
     def __init__(
         self,
-        node: NodeSession,
+        node: Session,
         args: mlx_trainer.TrainingArgs,
         options: DataOptions,
         next_callback: TrainingCallback | None = None,
@@ -83,7 +82,7 @@ class NodeCallback(TrainingCallback, ABC):
         self._printed_summary = ""
 
     @property
-    def _node(self) -> NodeSession:
+    def _node(self) -> Session:
         """This node's part in the run; by default the one with which the training began."""
         return self._first_node
 
@@ -180,13 +179,13 @@ class NodeCallback(TrainingCallback, ABC):
             self.close_error = error
 
 
-def expect_end_of_others(node: NodeSession, args: mlx_trainer.TrainingArgs) -> None:
+def expect_end_of_others(node: Session, args: mlx_trainer.TrainingArgs) -> None:
     """Tell the session that the run ends at the last step of ``args``, unless the run is past that.
 
     A node that couldn't skip to the run's step makes all its iterations, so the other nodes end before it.
     """
     last_step = args.iters // args.grad_accumulation_steps
-    node.run_on_leader(lambda session: session.expect_last_step(last_step) if session.global_step < last_step else None)
+    node.run_on_leader(lambda leader: leader.expect_last_step(last_step) if leader.global_step < last_step else None)
 
 
 def model_of(session: Session, module: object = None) -> MlxModel:

@@ -7,7 +7,8 @@ import mlx.core as mx
 from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
-from gradientmail_core.session.node_session import NodeSession, describe_overtaken
+from gradientmail_core import Session
+from gradientmail_core.session.runtime.step_plan import describe_overtaken
 from gradientmail_mlx import data
 from gradientmail_mlx.node_callback import DataOptions, NodeCallback
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
@@ -25,7 +26,7 @@ class SeparateStepsCallback(NodeCallback):
 
     def __init__(
         self,
-        node: NodeSession,
+        node: Session,
         args: mlx_trainer.TrainingArgs,
         options: DataOptions,
         next_callback: TrainingCallback | None = None,
@@ -104,7 +105,7 @@ class SeparateStepsCallback(NodeCallback):
         position = self._position
         if position is None or not position.is_restored:
             if self._options.own_order:
-                data.change_order(lambda seed: self._node.run_on_leader(lambda session: session.data_seed(seed)))
+                data.change_order(lambda seed: self._node.run_on_leader(lambda leader: leader.data_seed(seed)))
             return 0, iter([])
         with position.replay_generator(), position.use_own_generator():
             batches = self._call_iterate_batches(dataset, position.rows, max_seq_length, loop=True, group=group)
@@ -190,7 +191,7 @@ class SeparateStepsCallback(NodeCallback):
         if self._position is not None:
             self._position.iterations = self._previous_iterations + iteration
         if self._is_step_complete(iteration):
-            self._node.step()
+            self._node.count_step()
 
     def _count_steps_until(self, iteration: int, tokens: int) -> None:
         """Count all steps between the last report and ``iteration``, for a loop that shows only its reports.
@@ -200,6 +201,6 @@ class SeparateStepsCallback(NodeCallback):
         accumulation = self._args.grad_accumulation_steps
         self._node.add_samples(tokens - self._reported_tokens, "tokens")
         for _ in range(iteration // accumulation - self._counted_iterations // accumulation):
-            self._node.step()
+            self._node.count_step()
         self._counted_iterations = iteration
         self._reported_tokens = tokens

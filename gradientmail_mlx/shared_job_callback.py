@@ -6,7 +6,7 @@ import mlx.core as mx
 from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
-from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core import Session
 from gradientmail_mlx import data
 from gradientmail_mlx.node_callback import DataOptions, NodeCallback
 from gradientmail_mlx.split_work import TrainerJob
@@ -21,7 +21,7 @@ class SharedJobCallback(NodeCallback):
 
     def __init__(
         self,
-        node: NodeSession,
+        node: Session,
         args: mlx_trainer.TrainingArgs,
         options: DataOptions,
         next_callback: TrainingCallback | None,
@@ -32,7 +32,7 @@ class SharedJobCallback(NodeCallback):
         job.on_followed_step = self._repeat_report
 
     @property
-    def _node(self) -> NodeSession:
+    def _node(self) -> Session:
         """This node's part in the current run, because a job may move to another run."""
         return self._job.node or self._first_node
 

@@ -8,6 +8,7 @@ import mlx.core as mx
 from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as mlx_trainer
 
+from gradientmail_core import Session
 from gradientmail_core.plugin import (
     Follow,
     Interval,
@@ -18,7 +19,6 @@ from gradientmail_core.plugin import (
     Train,
     Training,
 )
-from gradientmail_core.session.node_session import NodeSession
 from gradientmail_mlx.data import Batch, IterateBatches
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Report, Schedules, copy_train, profile_optimizer
@@ -72,7 +72,7 @@ class TrainerJob(JobLoop):
         """Is called for each step that another node has trained, with that step's last iteration."""
 
     @property
-    def node(self) -> NodeSession | None:
+    def node(self) -> Session | None:
         """This node's part in the run that the job is in now. None before the join and after leaving."""
         return self._training.node
 
@@ -118,9 +118,9 @@ class TrainerJob(JobLoop):
         if node is None or not self._is_in_step or self._schedules.count_updates() <= self._updates_before:
             return
         if mx.distributed.init().size() == 1:
-            node.step()
-        elif node.session is not None:  # the other processes may be gone
-            node.session.step()
+            node.count_step()
+        elif node.participant is not None:  # the other processes may be gone
+            node.participant.step()
 
     @property
     def is_validation_deferred(self) -> bool:

@@ -43,7 +43,7 @@ from gradientmail_core.plugin import Identity, TrainerAccess, TrainerOptions, Tr
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.processes import NodeProcesses, SingleProcess
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.trainings.evidence import add_command
@@ -321,14 +321,14 @@ class MlxAccess(TrainerAccess):
         self.job.is_restored = self.position.is_restored
         return self.job
 
-    def find_run_step(self, node: NodeSession, stages: TrainerStages) -> int:
+    def find_run_step(self, node: Session, stages: TrainerStages) -> int:
         """Return the run's step if other nodes are in the middle of this training, so that this one skips there.
 
         Otherwise return 0, also after a remote checkpoint, or if this process has trained in the run before.
         """
         if self.position.is_restored or stages.is_further:
             return 0
-        step = node.run_on_leader(lambda session: session.global_step if session.metrics()["live_nodes"] > 1 else 0)
+        step = node.run_on_leader(lambda leader: leader.global_step if leader.metrics()["live_nodes"] > 1 else 0)
         return step if step < self._steps else 0
 
     def skip_to(self, step: int) -> None:

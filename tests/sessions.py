@@ -25,11 +25,15 @@ def whole(model: Model) -> FragmentLayout:
 
 
 class RecordingSession:
-    """Records its calls in place of a session. At step ``n``, it sets all parameters to ``commits[n]``."""
+    """Records its calls in place of a session or its participant. At step ``n``, it sets all parameters to ``commits[n]``."""
 
     node = "a"
     mailbox_url = "memory://"
     splits_work = False
+    was_alone = False
+    versions = ()
+    merged_tokens = 0
+    rank = None
     parts: Mapping[int, BatchPart] = {}
 
     def __init__(self, model: Model, commits: dict[int, float] | None = None) -> None:
@@ -44,6 +48,13 @@ class RecordingSession:
         self.fail_at: int | None = None
         self.losses: list[float] = []
         self.last_step: int | None = None
+
+    @property
+    def participant(self) -> "RecordingSession":
+        return self
+
+    def find_adopted_algorithm(self, own: object) -> None:
+        return None
 
     @property
     def is_joined(self) -> bool:
@@ -79,13 +90,14 @@ class RecordingSession:
         past = [step for step in self.shares if step <= self.steps]
         return self.shares[max(past)] if past else None
 
-    def _arrive(self, arrival: object) -> None:
+    def arrive(self, arrival: object) -> None:
         self.arrival = arrival
 
-    def _name_data_unit(self, unit: str) -> None:
+    def name_data_unit(self, unit: str) -> None:
         self.data_unit = unit
 
-    def _find_batch_part(self) -> BatchPart | None:
+    @property
+    def batch_part(self) -> BatchPart | None:
         """The value in ``parts`` for the newest step that has one."""
         past = [step for step in self.parts if step <= self.steps]
         return self.parts[max(past)] if past else None

@@ -18,6 +18,7 @@ WITH_FRAMEWORKS = (
     "gradientmail_core.adapters.",
     "gradientmail_core.tools.selftest.torch_",
     "gradientmail_core.tools.selftest.mlx_",
+    "gradientmail_core.plugin.mlx",
     "gradientmail_core.plugin.torch",
 )
 PLUGINS = ("gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx")
@@ -45,7 +46,7 @@ def test_no_import_circle() -> None:
         "gradientmail_core", "gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx", cache_dir=None
     )
     imported = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
-    assert "gradientmail_core.adapters.torch.distributed" in imported["gradientmail_core.session.distributed_session"]
+    assert "gradientmail_core.adapters.torch.distributed" in imported["gradientmail_core.session.replicas"]
     graphlib.TopologicalSorter(imported).prepare()  # its error names the circle
 
 

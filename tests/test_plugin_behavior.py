@@ -4,8 +4,9 @@ import re
 
 import pytest
 
-from gradientmail_core import ConfigurationError, Session
+from gradientmail_core import ConfigurationError
 from gradientmail_core.session.admin.download import download_model
+from gradientmail_core.session.participant import Participant
 from tests.toys.job import Job
 from tests.toys.plugins import TRAINERS
 
@@ -22,7 +23,7 @@ def job(plugin, tmp_path):
 
 def test_last_step_counts_optimizer_steps(job, monkeypatch):
     told: list[int] = []
-    monkeypatch.setattr(Session, "expect_last_step", lambda session, step: told.append(step))
+    monkeypatch.setattr(Participant, "expect_last_step", lambda session, step: told.append(step))
     job.run_here("a", samples=24, accumulate=3)
     assert told[-1] == download_model(job.mailbox).step == 6
 

@@ -3,6 +3,6 @@
 A test that compares logs fails at the first of our metrics. With this plugin, it also reaches its later assertions.
 """
 
-from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core import Session
 
-NodeSession.metrics = lambda self: {}  # type: ignore[method-assign]
+Session.metrics = lambda self: {}  # type: ignore[method-assign]

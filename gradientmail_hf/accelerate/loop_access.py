@@ -27,7 +27,7 @@ from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.step_shape import make_step_mismatch
 from gradientmail_core.script_reader.epoch_loop import EpochLoop
-from gradientmail_core.session.node_session import NodeProcesses, SingleProcess
+from gradientmail_core.session.processes import NodeProcesses, SingleProcess
 from gradientmail_hf.accelerate.epoch_schedules import EpochSchedules, skip_calls
 from gradientmail_hf.accelerate.internals import Prepared, has_ended, list_prepared
 

@@ -106,7 +106,7 @@ class RecordingCallback(GradientMailCallback):
         self.commits, self.fail_at, self.shares = commits, fail_at, shares or {}
         self.start, self.parts = start, parts or {}
 
-    def make_session(self, model: Model, *_: Any, **__: Any) -> Any:
+    def make_participant(self, model: Model, *_: Any, **__: Any) -> Any:
         session = RecordingSession(model, self.commits)
         session.node = self._node_name
         session.fail_at, session.shares, session.start = self.fail_at, self.shares, self.start

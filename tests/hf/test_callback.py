@@ -10,10 +10,10 @@ import torch
 import transformers
 from transformers import EarlyStoppingCallback, TrainerCallback
 
+from gradientmail_core import Session
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.session.node_session import NodeSession
 from gradientmail_hf import GradientMailCallback
 from tests.hf.nodes import LENGTH, RecordingCallback, fit, llama, make_trainer, rows
 from tests.sessions import LAST
@@ -289,13 +289,13 @@ def test_exception_in_another_callback_or_the_data_aborts(tmp_path):
 
 
 def test_sigterm_is_handled_until_the_node_has_left(tmp_path, monkeypatch):
-    abort, handlers = NodeSession.abort, []
+    abort, handlers = Session.abort, []
 
     def note_handler(node, reason):
         handlers.append(signal.getsignal(signal.SIGTERM))
         abort(node, reason)
 
-    monkeypatch.setattr(NodeSession, "abort", note_handler)
+    monkeypatch.setattr(Session, "abort", note_handler)
     with pytest.raises(KeyError):
         fit(tmp_path, RecordingCallback(), data=[*rows(3), {"labels": torch.zeros(LENGTH, dtype=torch.long)}])
     assert len(handlers) == 1 and handlers[0] != signal.SIG_DFL

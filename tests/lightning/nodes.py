@@ -118,7 +118,7 @@ def _recording_strategy(base: Any) -> Any:
             self.parts = parts or {}
             self.commits, self.fail_at, self.shares, self.start = commits, fail_at, shares, start
 
-        def make_session(self, model: Model, *_: Any, **__: Any) -> Any:
+        def make_participant(self, model: Model, *_: Any, **__: Any) -> Any:
             session = RecordingSession(model, self.commits)
             session.node = self.node
             session.fail_at, session.start, session.shares = self.fail_at, self.start, self.shares or {}

@@ -5,10 +5,11 @@ import itertools
 import pytest
 import torch
 
-from gradientmail_core import ConfigurationError, Session
+from gradientmail_core import ConfigurationError
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.job.newcomers import Newcomers
 from gradientmail_core.session.driver.session_job import SessionJob
+from gradientmail_core.session.participant import Participant
 from tests.lightning.nodes import namespace
 
 BY_STEPS = {"max_epochs": -1, "max_steps": 20}
@@ -85,7 +86,7 @@ def add_company(monkeypatch):
 )
 def test_accumulation_with_max_steps_is_refused_before_its_update_counts(step, right_steps, tmp_path, monkeypatch):
     counted = []
-    monkeypatch.setattr(Session, "step", lambda _, samples: counted.append(samples))
+    monkeypatch.setattr(Participant, "step", lambda _, samples: counted.append(samples))
     with pytest.raises(ConfigurationError, match="accumulate_grad_batches"):
         fit(step, tmp_path, **BY_STEPS)
     assert len(counted) == right_steps

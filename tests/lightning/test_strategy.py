@@ -382,7 +382,7 @@ def test_role_syncer_is_refused(lightning, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_ROLE", "either")
     assert lightning.gm.GradientMailStrategy("file:///there").role == "either"
     strategy = lightning.gm.GradientMailStrategy("file:///there", role="learner")
-    assert strategy.make_session(TorchModel(lightning.Module()), "a", None)._engine._role == "learner"
+    assert strategy.make_participant(TorchModel(lightning.Module()), "a", None)._engine._role == "learner"
     with pytest.raises(ConfigurationError, match="gradientmail syncer URL"):
         lightning.gm.GradientMailStrategy("file:///there", role="syncer")
     with pytest.raises(ConfigurationError, match="role is 'boss'"):

@@ -17,7 +17,7 @@ from mlx_lm.tuner import trainer as stock
 from gradientmail_core import DiLoCo, MemoryMailbox, Session
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.session.node_session import NodeSession, SingleProcess
+from gradientmail_core.session.processes import SingleProcess
 from gradientmail_mlx import GradientMailCallback, train
 from gradientmail_mlx.node_callback import DataOptions
 from gradientmail_mlx.separate_steps_callback import SeparateStepsCallback
@@ -376,7 +376,7 @@ def fit_part(tmp_path, part, seed):
     node.session.shares, node.session.parts = {0: part.size}, {0: part}
     np.random.seed(seed)
     data = [([number] * 4, 0) for number in range(24)]
-    joined = NodeSession(SingleProcess(node.session.model), lambda _: node.session)
+    joined = Session.for_trainer(SingleProcess(node.session.model), lambda _: node.session)
     joined.join()
     batches = SeparateStepsCallback(joined, node.args, DataOptions()).iterate_batches(data, 8, 16, loop=True)
     return [[row for batch in islice(batches, 3) for row in batch[0][:, 0].tolist()] for _ in range(2)]
@@ -396,7 +396,7 @@ def test_nodes_read_one_order_whatever_their_seed_and_start(tmp_path):
     def read(seed, start):
         node = Node(tmp_path, 40)
         with Session(node.model, mailbox=MemoryMailbox(), algorithm=DiLoCo(global_batch_size=4)) as session:
-            joined = NodeSession(SingleProcess(session.model), lambda _: session)
+            joined = Session.for_trainer(SingleProcess(session.model), lambda _: session)
             joined.join()
             np.random.seed(seed)
             callback = SeparateStepsCallback(joined, node.args, DataOptions(), previous_iterations=start)

@@ -31,7 +31,9 @@ def train_on(case, mailbox, nodes):
             starts[node] = session.global_step, state, len(optimizer.state)
             has_joined.release()
             all_joined.wait()
-            session._state.waiting.run(session._engine._heartbeats.list_nodes())  # which a node does every few seconds
+            session.participant._state.waiting.run(
+                session.participant._engine._heartbeats.list_nodes()
+            )  # which a node does every few seconds
             all_joined.wait()
 
         try:

@@ -12,7 +12,8 @@ from gradientmail_core.errors import GradientMailError
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import TrainerAccess
 from gradientmail_core.protocol.training_records import parse_decisions
-from gradientmail_core.session.node_session import NodeProcesses, NodeSession
+from gradientmail_core.session.participant import Participant
+from gradientmail_core.session.processes import NodeProcesses
 from gradientmail_core.session.runtime.arrival import Arrival
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.trainings.evidence import add_data, add_evidence
@@ -41,7 +42,7 @@ class JobRoute(Route):
         options: TrainerOptions,
         trainer: TrainerAccess,
         saved: object,
-        join_stage: Callable[[NodeProcesses, Arrival, object], NodeSession],
+        join_stage: Callable[[NodeProcesses, Arrival, object], Session],
     ) -> None:
         connection = options.run_connection
         finder = RunFinder(
@@ -91,7 +92,7 @@ class JobRoute(Route):
 
     def _leave(self, reason: str) -> None:
         """Abort the node's session without publishing, and set up the processes for the next join."""
-        self._node.run_on_leader(lambda session: session.abort(reason))
+        self._node.run_on_leader(lambda leader: leader.abort(reason))
         self._node.close()
         self._processes = self._trainer.open_stage()
 
@@ -118,10 +119,10 @@ class JobRoute(Route):
         super().confirm()
         beginning = self.destination.beginning
 
-        def upload(session: Session) -> None:
+        def upload(leader: Participant) -> None:
             if beginning and self.request and beginning.step and self.request.decisions == beginning.decisions:
                 for number, find_file in enumerate(self._past.list_files()):
-                    with session.pause(), self._node.get_job().timer.waiting():
+                    with leader.pause(), leader.get_job().timer.waiting():
                         self._upload(beginning.stage, number, find_file)
 
         self._node.run_on_leader(upload)

@@ -14,6 +14,7 @@ from gradientmail_core.script_hosts.host_arguments import choose_node_name, choo
 from gradientmail_core.script_hosts.host_starter import HostStarter, RunOptions
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, describe_mailbox
 from gradientmail_core.session.driver.early_agreement import EarlyAgreement
+from gradientmail_core.session.participant import Participant
 from gradientmail_core.session.runtime.algorithm_dispatch import with_budget
 from gradientmail_core.session.runtime.argument_checks import check_numbers
 from gradientmail_core.session.runtime.environment_variables import (
@@ -186,10 +187,10 @@ class TrainerOptions:
             if connection.hosts is not None:
                 connection.hosts.variables[SPLIT_WORK] = "0"
 
-    def make_session(
+    def make_participant(
         self, model: Model, node: str | None, checkpoint: Checkpointable | None, *, is_restorable: bool = True
-    ) -> Session:
-        """Create a session with these options, for the run of the current stage. It isn't joined yet.
+    ) -> Participant:
+        """Create the node's part in the run of the current stage, with these options. It isn't joined yet.
 
         Args:
             model: The adapter of the model to merge.
@@ -210,7 +211,7 @@ class TrainerOptions:
             every = None
             self._has_stopped_saving = True
         allow_new_model(model)
-        return Session(
+        return Participant(
             model,
             mailbox=stage.mailbox(self.mailbox, model.schema),
             split_work=self.split_work and not self.stages.is_unshared,
@@ -245,9 +246,11 @@ class SessionOptions(TrainerOptions):
         self.stages = TrainerStages(None, None, None)
         self.min_nodes = 1
 
-    def make_session(self, *_: object, **__: object) -> Session:
-        """Return the user's session, whatever the arguments."""
-        return self._session
+    def make_participant(self, *_: object, **__: object) -> Participant:
+        """Return that of the user's session, whatever the arguments."""
+        if self._session.participant is None:
+            raise ConfigurationError("The session has no mailbox.", "Give it one, or train without the session.")
+        return self._session.participant
 
 
 def _tell(text: str) -> None:

@@ -9,9 +9,9 @@ from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.admin.download import open_read_only
-from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
+from gradientmail_core.session.session import Session
 from gradientmail_core.session.trainings.earlier_trainings import (
     TRAININGS,
     EarlierTraining,
@@ -158,9 +158,9 @@ class TrainerStages:
         """Move ``current`` to the next stage, which begins at the trainer's ``step``."""
         self.current = self.current.next(step)
 
-    def find_run_step(self, node: NodeSession) -> int:
+    def find_run_step(self, node: Session) -> int:
         """Return how far the run is, counted in the trainer's steps over all stages. All processes call this."""
-        return self.current.first_step + node.run_on_leader(lambda session: session.global_step)
+        return self.current.first_step + node.run_on_leader(lambda leader: leader.global_step)
 
     def finish(self, step: int, model: object, weights: Samples) -> None:
         """Remember the last step, model and weights of a finished training, to compare later trainings with them."""

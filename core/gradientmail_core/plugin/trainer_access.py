@@ -10,8 +10,9 @@ from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.driver.driver import Driver, JobPlan
 from gradientmail_core.session.driver.evaluator import Evaluator
 from gradientmail_core.session.driver.shared_log import SharedLog
-from gradientmail_core.session.node_session import NodeProcesses, NodeSession
+from gradientmail_core.session.processes import NodeProcesses
 from gradientmail_core.session.runtime.remote_checkpoint import Checkpointable
+from gradientmail_core.session.session import Session
 
 
 class JobLoop(ABC):
@@ -24,7 +25,7 @@ class JobLoop(ABC):
     :class:`Training` calls the methods, on the training thread of all processes, in this order:
 
     1. :meth:`describe`, :meth:`find_script_hooks`, :meth:`adopt` and :meth:`begin`, while the node joins.
-    2. :meth:`finish_step` after each step that this node has trained, and :meth:`wait_at_end` after the last one.
+    2. :meth:`after_own_step` after each step that this node has trained, and :meth:`wait_at_end` after the last one.
     3. :meth:`close` when the node leaves, also after an error.
     """
 
@@ -57,12 +58,11 @@ class JobLoop(ABC):
         """
         self.driver.wait_for_work()
 
-    def finish_step(self) -> None:
-        """Tell the driver that this node's step has ended. Subclasses also correct the trainer's counters.
+    def after_own_step(self) -> None:  # noqa: B027  # as above
+        """Correct the trainer's counters, before the driver learns that this node's step has ended.
 
         The session has counted the step by then, unless the optimizer has skipped it.
         """
-        self.driver.finish_step()
 
     def wait_at_end(self) -> None:
         """After the node's last step, wait until the job ends, or until another step turns up for this node.
@@ -165,7 +165,7 @@ class TrainerAccess(ABC):
         """Return the object that passes a checkpoint's best models and early stopping state between machines."""
         return Past()
 
-    def find_run_step(self, node: NodeSession, stages: TrainerStages) -> int:
+    def find_run_step(self, node: Session, stages: TrainerStages) -> int:
         """Without ``split_work``, return the trainer's step at which the run is, or 0 to stay at the current one.
 
         If the result is ahead of the trainer, :meth:`skip_to` gets it.

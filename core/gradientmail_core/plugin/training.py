@@ -24,18 +24,20 @@ from functools import partial
 from gradientmail_core.adapters.data.same_samples import probing_once
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError, RunMismatch
-from gradientmail_core.events import join_names
+from gradientmail_core.events import join_names, logger
 from gradientmail_core.plugin.job_end import JobEnd
 from gradientmail_core.plugin.job_route import JobRoute
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.training_records import Identity
+from gradientmail_core.session.admin.download import load_latest
 from gradientmail_core.session.driver.driver import Driver
 from gradientmail_core.session.driver.session_job import SessionJob
-from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.outputs import once
 from gradientmail_core.session.outputs.idle_start import IDLE_START
+from gradientmail_core.session.participant import Participant
+from gradientmail_core.session.processes import NodeProcesses
 from gradientmail_core.session.runtime.arrival import Arrival
 from gradientmail_core.session.runtime.environment_variables import resolve_min_nodes
 from gradientmail_core.session.runtime.joining import check_steps_left
@@ -90,7 +92,7 @@ class Training:
         self._stages = options.stages
         self._trainer: TrainerAccess | None = None
         self._name: str | None = None
-        self.node: NodeSession | None = None
+        self.node: Session | None = None
         self.job: JobLoop | None = None
 
         # The rest describes the current job.
@@ -121,7 +123,7 @@ class Training:
         saved: object = None,
         from_checkpoint: bool = False,
         recipe: Recipe | None = None,
-    ) -> NodeSession:
+    ) -> Session:
         """Join the run of this training, or create it, and move the trainer to where the run is.
 
         The model gets the run's parameters. Each training has its own run in the mailbox. With ``split_work``, this
@@ -176,7 +178,7 @@ class Training:
             self._begin_job(trainer, self.node)
         return self.node
 
-    def _begin_job(self, trainer: TrainerAccess, node: NodeSession) -> None:
+    def _begin_job(self, trainer: TrainerAccess, node: Session) -> None:
         """After the join, set up the plugin's loop and its driver, and wait for the node's first work.
 
         Raises:
@@ -196,7 +198,7 @@ class Training:
             if route is not None:
                 route.confirm()
             else:  # the user's session has found the run
-                node.note_split(is_over=_is_over(driver))
+                node.run_on_leader(lambda leader: leader.note_split(is_over=_is_over(driver)))
 
             driver.follow_all_steps(is_founder=resolve_min_nodes(self.min_nodes, os.environ) > 1)
             self._resumed_at = plan.position
@@ -211,7 +213,7 @@ class Training:
                 route.tell_pass()
             job.begin()
 
-    def open(self, trainer: TrainerAccess) -> NodeSession:
+    def open(self, trainer: TrainerAccess) -> Session:
         """Set up ``node`` without joining the run, which is enough for an :meth:`evaluation` of the merged model.
 
         Returns:
@@ -219,22 +221,23 @@ class Training:
         """
         return self._open(trainer, trainer.open_stage(), Arrival())
 
-    def _open(self, trainer: TrainerAccess, processes: NodeProcesses, arrival: Arrival) -> NodeSession:
-        """Set ``node`` to a new node session for the current stage, and return it. It isn't joined yet."""
+    def _open(self, trainer: TrainerAccess, processes: NodeProcesses, arrival: Arrival) -> Session:
+        """Set ``node`` to a new session for the current stage, and return it. It isn't joined yet."""
         options = self._options
         self._trainer = trainer
 
-        def open_session(model: Model) -> Session:
+        def open_participant(model: Model) -> Participant:
             is_restorable = trainer.restores_later_stages or not self._stages.current.number
-            return options.make_session(model, self._name, trainer.checkpoint, is_restorable=is_restorable)
+            participant = options.make_participant(model, self._name, trainer.checkpoint, is_restorable=is_restorable)
+            if not isinstance(options, SessionOptions):  # the user's session searches the mailbox's trainings itself
+                participant.arrive(arrival)
+            return participant
 
-        self.node = NodeSession(
+        self.node = Session.for_trainer(
             processes,
-            open_session,
-            mailbox=options.mailbox,
-            secret=options.run_connection.secret,
+            open_participant,
+            load_merged=partial(load_latest, mailbox=options.mailbox, secret=options.run_connection.secret),
             is_stopping=trainer.is_stopping,
-            arrival=None if isinstance(options, SessionOptions) else arrival,
         )
         return self.node
 
@@ -254,7 +257,7 @@ class Training:
         """
         assert self.node is not None and self._trainer is not None, "join comes first"
         with self._trainer.waiting():
-            return self.node.step(is_total=is_total)
+            return self.node.count_step(is_total=is_total)
 
     def finish_step(self, *, may_unfreeze: bool = False) -> None:
         """End a step, also one that the optimizer has skipped. After the job's last step, wait for the job's end.
@@ -268,7 +271,8 @@ class Training:
                 self.follow_unfreezing()
             return
 
-        job.finish_step()
+        job.after_own_step()
+        job.driver.finish_step()
         if job.driver.data.has_jumped:
             self._shared_steps += 1
         if self._shared_steps == SETTLING_STEPS:
@@ -431,7 +435,7 @@ class Training:
                 _check_same_stage(job.driver, unfrozen)
                 job.driver.announce_next_stage()
                 self._conclude_log(job, ends_stage=True)
-                node.run_on_leader(lambda session: session.close())
+                node.run_on_leader(lambda leader: leader.close())
                 done = job.driver.find_done_steps()
                 job.driver.close()
             node.close()
@@ -472,7 +476,7 @@ class Training:
         driver = job.driver
         if job.log is None or self.node is None or not self.node.is_joined:
             return
-        if self.node.run_on_leader(lambda session: session.is_joined):  # a signal may have ended it
+        if self.node.run_on_leader(lambda leader: leader.is_joined):  # a signal may have ended it
             is_end = not ends_stage and _is_over(driver)
             position = driver.position if driver.stop_step is None else driver.stop_step
             job.log.conclude(position, is_last=is_end or ends_stage, is_end=is_end)
@@ -512,8 +516,9 @@ class Training:
             logs: Means such as the loss, by name. Values that aren't numbers are left out.
             step: The step after which they are logged.
         """
-        if self.job is not None and self.node is not None and self.node.session and self.node.session.is_joined:
-            job = self.node.get_job()
+        participant = self.node.participant if self.node is not None else None
+        if self.job is not None and participant is not None and participant.is_joined:
+            job = participant.get_job()
             numbers = {name: float(value) for name, value in logs.items() if isinstance(value, int | float)}
             job.call(lambda: job.numbers.add(numbers, step, job.share.job.steps, job.share.trained))
 
@@ -557,8 +562,8 @@ class Training:
         Returns:
             The result of the request.
         """
-        if self.node is not None and self.node.session is not None and self.job is not None:
-            return self.node.get_job().ask(request)
+        if self.node is not None and self.node.participant is not None and self.job is not None:
+            return self.node.participant.get_job().ask(request)
         return once.ask(request, self._options.mailbox, self._options.run_connection.secret)
 
     def leave(self) -> None:
@@ -589,20 +594,20 @@ class Training:
         self._end = None
         return end
 
-    def _end_job(self, trainer: TrainerAccess, node: NodeSession, job: JobLoop) -> None:
+    def _end_job(self, trainer: TrainerAccess, node: Session, job: JobLoop) -> None:
         """Close the session. If the job is finished, prepare the result of :meth:`take_end`."""
 
-        def close(session: Session) -> tuple[str, bool] | None:
-            session_job = node.get_job()
-            others = session_job.list_others() if session.is_joined else []  # a signal may have ended it
-            incarnations = session_job.find_incarnations() if session.is_joined else {}
+        def close(leader: Participant) -> tuple[str, bool] | None:
+            session_job = leader.get_job()
+            others = session_job.list_others() if leader.is_joined else []  # a signal may have ended it
+            incarnations = session_job.find_incarnations() if leader.is_joined else {}
             # An elder that has restarted is the younger one now, and waits for this node.
             elders = {
                 name
                 for name, incarnation in self._elders.items()
                 if incarnation in ("", incarnations.get(name, incarnation))
             }
-            session.close()
+            leader.close()
             if not session_job.finishers:
                 return None
             return session_job.name_final_weights(), bool(elders & {*others, *session_job.finishers})
@@ -646,7 +651,7 @@ class Training:
             self._route = None
             self._forget_run()
 
-    def _join_stage(self, processes: NodeProcesses, arrival: Arrival, saved: object) -> NodeSession:
+    def _join_stage(self, processes: NodeProcesses, arrival: Arrival, saved: object) -> Session:
         """Start the machines of ``on=``, join the run of the current stage, and return the new ``node``.
 
         Args:
@@ -658,9 +663,11 @@ class Training:
         options = self._options
         node = self._open(self._trainer, processes, arrival)
         node.run_on_leader(lambda _: self._start_hosts())
-        node.join(saved if isinstance(saved, dict) else None)
+        node.run_on_leader(partial(_load_saved, saved))
+        node.join()
         own_algorithm = getattr(options, "algorithm", None)  # the options of a user's session have none
-        options.stages.adopted_algorithm = node.find_adopted_algorithm(own_algorithm)
+        if node.participant is not None:
+            options.stages.adopted_algorithm = node.participant.find_adopted_algorithm(own_algorithm)
         return node
 
     def _start_hosts(self) -> None:
@@ -678,8 +685,8 @@ class Training:
         with trainer.waiting():
             node = self._join_stage(processes, Arrival(patience), saved)
             if self.splits_work:
-                node.join_run_of_data(partial(_add_settings, trainer))
-                node.take_handover()
+                node.run_on_leader(lambda leader: leader.join_run_of_data(partial(_add_settings, trainer)))
+                node.run_on_leader(lambda leader: leader.take_handover())
         if not self.splits_work:
             self._follow_run(trainer)
 
@@ -728,6 +735,15 @@ class Training:
             job.close()
         if trainer is not None and not trainer.handles_sigterm:
             sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
+
+
+def _load_saved(saved: object, leader: Participant) -> None:
+    """Continue from the node's state in a trainer's checkpoint, if there is one. An invalid one only gets a warning."""
+    if saved and isinstance(saved, dict):
+        try:
+            leader.load_state_dict(saved)
+        except ConfigurationError as error:
+            logger.warning("Joining the run without the state in the checkpoint: %s", error)
 
 
 def _add_settings(trainer: TrainerAccess, own: Identity) -> Identity:

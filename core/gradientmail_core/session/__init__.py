@@ -1,8 +1,8 @@
 """The interface that a training loop uses to take part in a run.
 
-Read ``session.py`` first: :class:`Session` has the public methods, and ``leaving.py`` ends it. ``node_session.py`` and
-``distributed_session.py`` spread one session over the processes of a node, and ``unshared_session.py`` stands in
-if there is no mailbox. The subpackages, top to bottom:
+Read ``session.py`` first: :class:`Session` has the public methods, and makes a node's ``processes`` act together.
+The first of them has the ``participant``, which is the node's part in the run, and ``leaving.py`` ends that. The
+subpackages, top to bottom:
 
 * ``loop``: lets a hand-written loop share a job, through :meth:`Session.split`.
 * ``driver``: takes any loop through a shared job, with its steps, batches and evaluations.

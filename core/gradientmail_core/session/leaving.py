@@ -292,7 +292,7 @@ def _aggregate_for_others(parts: Parts, joined: Joined, pause: Callable[[], Abst
 
 
 class _Session(Protocol):
-    """The methods of a session that :class:`Exit` calls. It goes through them because a subclass may extend them."""
+    """The methods of a :class:`Participant` that :class:`Exit` calls, because they also end its loop and its job."""
 
     def close(self) -> None: ...
 
@@ -306,7 +306,7 @@ class _Session(Protocol):
 class Exit:
     """Takes a session out of its run, and then stops its threads and prints its summary.
 
-    Each :class:`Session` has one, and calls it on the training thread: for ``close()`` and ``abort()``, after a failure
+    Each :class:`Participant` has one, and calls it on the training thread: for ``close()`` and ``abort()``, after a failure
     of the node, and when the program ends with the session still open.
 
     Args:

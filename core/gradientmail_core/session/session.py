@@ -1,107 +1,66 @@
-"""The session: what a training loop calls to take part in a run.
+"""The session: what a training loop or a trainer's plugin calls to take part in a run.
 
-The node itself runs on a background thread with an event loop of its own, so a session also works in a notebook, which
-already runs a loop. Only the training thread touches the model.
-
-This file has the public methods and their order. The modules beside it do the work, and import nothing from it.
+Each process of a node has one. The first process also has the :class:`Participant`, which is the node's part in the
+run. The session makes the processes act together, and does nothing if there is no mailbox.
 """
 
 import logging
-import math
 import os
-import sys
 import time
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
-from pkgutil import resolve_name
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, fields, replace
+from functools import cache, cached_property, partial
 from types import TracebackType
-from typing import Any, Final, Self, SupportsFloat, TypeVar, cast
+from typing import Any, Self, SupportsFloat, TypeVar, cast
 
+from gradientmail_core import errors
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
-from gradientmail_core.adapters.data.node_seeds import node_seed, shift_random_seeds
-from gradientmail_core.adapters.data.order_per_node import OwnOrder
+from gradientmail_core.adapters.data.node_seeds import shift_random_seeds
 from gradientmail_core.adapters.objects.script_object import list_script_objects
 from gradientmail_core.adapters.torch.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.compat.tape.translation import translate_session_state
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
-from gradientmail_core.errors import ConfigurationError, OtherAlgorithm, RunMismatch, SessionClosed
-from gradientmail_core.events import Callback, Event, SettingsAdopted
-from gradientmail_core.job.checks import SplitWorkHint, choose_splitting, find_obstacle
+from gradientmail_core.errors import (
+    ConfigurationError,
+    GradientMailError,
+    SessionClosed,
+    SessionFailed,
+)
+from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
-from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
-from gradientmail_core.protocol.training_records import Identity
-from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret
-from gradientmail_core.script_hosts.host_starter import HostStarter, RunOptions, free_hosts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.node_names import default_node
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.script_hosts.lead import wait_for_lead
-from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, list_user_variables
-from gradientmail_core.script_hosts.reports import report
-from gradientmail_core.session.admin.shrinking import shrink_earlier_runs
-from gradientmail_core.session.driver.job_timer import is_on_cpu
-from gradientmail_core.session.driver.session_job import SessionJob
-from gradientmail_core.session.leaving import Exit, choose_close_timeout
+from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.loop.loop_variables import LoopNames
 from gradientmail_core.session.loop.split_data import SplitData
-from gradientmail_core.session.outputs.idle_start import IDLE_START
+from gradientmail_core.session.loop.unshared_data import UnsharedData
 from gradientmail_core.session.outputs.script_outputs import ScriptOutputs, check_outputs
+from gradientmail_core.session.participant import STATE_WITHOUT_RUN, Participant
+from gradientmail_core.session.processes import NodeProcesses, SingleProcess
+from gradientmail_core.session.replicas import Replicas
 from gradientmail_core.session.runtime.algorithm_dispatch import (
     Algorithm,
-    choose_algorithm,
-    with_budget,
 )
-from gradientmail_core.session.runtime.argument_checks import check_numbers, length_of, parse_sample_count
-from gradientmail_core.session.runtime.arrival import Arrival
-from gradientmail_core.session.runtime.background_thread import BackgroundLoop, make_fork_error
-from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
+from gradientmail_core.session.runtime.argument_checks import length_of, parse_sample_count
+from gradientmail_core.session.runtime.background_thread import make_fork_error
 from gradientmail_core.session.runtime.environment_variables import (
-    find_ignored_variables,
-    find_overridden_run,
-    read_switch,
-    resolve_algorithm,
-    resolve_lease_timeout,
-    resolve_min_nodes,
-    resolve_split_work,
     resolve_switch,
 )
-from gradientmail_core.session.runtime.evaluation_weights import hold_merged_model
-from gradientmail_core.session.runtime.joining import join_run
-from gradientmail_core.session.runtime.launcher_report import LauncherReport
-from gradientmail_core.session.runtime.loss_reader import LossReader
-from gradientmail_core.session.runtime.metrics import collect_metrics
 from gradientmail_core.session.runtime.notebook_reruns import find_module, note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.runtime.pattern_requests import load_unit_number
-from gradientmail_core.session.runtime.remote_checkpoint import Checkpointable, make_checkpointer
-from gradientmail_core.session.runtime.resuming import Resuming
-from gradientmail_core.session.runtime.same_batches_warning import SameBatches
-from gradientmail_core.session.runtime.signals import unfinished_loops
-from gradientmail_core.session.runtime.signals.program_end import call_after_fork, call_at_exit
-from gradientmail_core.session.runtime.signals.sigterm import TERMINATION, read_grace
-from gradientmail_core.session.runtime.training_thread import Waiting
-from gradientmail_core.session.runtime.wiring import NodePlan
-from gradientmail_core.session.state import SessionState
-from gradientmail_core.session.trainings.earlier_trainings import NewModelGuard
-from gradientmail_core.session.trainings.loop_route import LoopRoute, add_split
-from gradientmail_core.session.trainings.run_finder import RunFinder
-from gradientmail_core.session.trainings.stage import Stage
-from gradientmail_core.session.trainings.start import begin_script_start
-from gradientmail_core.sinks.console_messages import Reporter
-from gradientmail_core.tensors.model import Model
-from gradientmail_core.utils.clock import SystemClock
-from gradientmail_core.utils.launch_environment import is_launched
-from gradientmail_core.utils.limits import MAX_WHOLE, check_limit
-from gradientmail_core.utils.loaded_files import LOADED_FILES
-from gradientmail_core.utils.polling import PAID, PAUSED
-from gradientmail_core.utils.units import parse_seconds
+from gradientmail_core.session.runtime.remote_checkpoint import Checkpointable
+from gradientmail_core.session.runtime.step_plan import END_CHECK_STEPS, StepPlan
+from gradientmail_core.session.trainings.loop_route import add_split
+from gradientmail_core.sinks.console_messages import write_line
+from gradientmail_core.tensors.model import Model, RestorableModel, backup_parameters
+from gradientmail_core.utils.limits import check_limit
 from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 
 T = TypeVar("T")
@@ -109,14 +68,44 @@ T = TypeVar("T")
 logger = logging.getLogger("gradientmail")
 _tell = partial(logger.warning, "GradientMail: %s")
 
-STATE_WITHOUT_RUN: Final = {"has_run": False}
-"""What a session without a mailbox saves in a checkpoint. A run can continue from such a checkpoint too."""
+_open_sessions: "set[Session]" = set()
+"""Keeps the open sessions of several processes alive, because the leader needs all processes to close them."""
 
 
 def _needs_run(options: Mapping[str, object]) -> bool:
     """Return whether the environment names a mailbox, or the arguments of a session make no sense without one."""
     arguments = ("mailbox", "on", "ranks", "remote_checkpoint")
     return any(options.get(name) is not None for name in arguments) or bool(read_variable(ENV_PREFIX + "MAILBOX"))
+
+
+@cache
+def _announce_training_alone() -> None:
+    """Tell the user once that nothing is shared. Under ``torchrun``, only the first process does."""
+    if os.environ.get("RANK", "0") == "0":
+        write_line(logging.INFO, "This script trains alone. To share it: gradientmail run --on HOST -- COMMAND")
+
+
+@dataclass(frozen=True, slots=True)
+class _Status:
+    """The properties of the leader's :class:`Participant` that all processes know. By default, there is no run."""
+
+    node: str = ""
+    mailbox_url: str = ""
+    splits_work: bool = False
+    is_joined: bool = False
+    has_ended: bool = False
+    global_step: int = 0
+    rounds_seen: int = 0
+    versions: Sequence[int] = ()
+    merged_tokens: int = 0
+    batch_size: int | None = None
+    batch_part: BatchPart | None = None
+    rank: int | None = None
+
+    def find_changes(self, leader: Participant) -> dict[str, Any]:
+        """Return the leader's values that differ from these. A short message needs only one broadcast."""
+        values = {field.name: getattr(leader, field.name) for field in fields(self)}
+        return {name: value for name, value in values.items() if value != getattr(self, name)}
 
 
 class Session:
@@ -137,7 +126,12 @@ class Session:
         data = Session(model, on="gpu-2").attach(optimizer).split(data, epochs=1)
 
     If several processes train replicas of the model, as under torchrun, Accelerate or Fabric, they are one node:
-    write the same program as for one process, see :class:`DistributedSession`.
+    write the same program as for one process. The first process takes part in the run, and the others repeat what it
+    writes into the model. Call these on all processes, in the same order: the constructor, :meth:`join`, :meth:`step`,
+    :meth:`close`, :meth:`run`, :meth:`global_model`, :meth:`expect_last_step`, :meth:`split` and the loop over its
+    result, :meth:`barrier`, :meth:`data_seed` and :meth:`take_rank`. An error in one of them is raised on all
+    processes. Pass :meth:`step` the samples of its own process. :meth:`metrics`, :meth:`state_dict` and
+    :attr:`token_accounting` are empty except on the first process. The other properties are those of the last step.
 
     Without a mailbox and without hosts, a session does nothing, so the script trains as it would without these lines.
 
@@ -204,21 +198,23 @@ class Session:
       machine without one. The job continues after the furthest. Begin your loop with the epoch of that step.
     """
 
-    _process_count = 1
-    _saved_run: object = None
-    """The id of the run from which the state in :meth:`load_state_dict` comes."""
-    _optimizer: Callable[[], object] = staticmethod(lambda: None)
-    """A weak reference to the optimizer of :meth:`attach`."""
-    _loop: Callable[[], SplitData[Any] | None] = staticmethod(lambda: None)
-    """A weak reference to the result of :meth:`split`."""
+    must_stop = False
+    """For plugins: whether ``is_stopping`` returned True on the leader after the last step."""
+    is_overtaken = False
+    """For plugins: whether faster nodes have taken the run to the last step of this one, which should stop now."""
+    batch_share: int | None = None
+    """For plugins: the node's share of ``global_batch_size``, as of the last step; None if the run has none."""
+    batch_part: BatchPart | None = None
+    """For plugins: which samples of that batch are the node's, as of the last step."""
 
-    def __new__(cls, model: object, **options: object) -> Self:
-        """Create an :class:`UnsharedSession` or a :class:`DistributedSession` instead, where one of them is needed."""
-        if cls is Session and not _needs_run(options):
-            return cast(Self, super().__new__(resolve_name(f"{__package__}.unshared_session:UnsharedSession")))
-        if cls is Session and has_other_processes(model):
-            return cast(Self, super().__new__(resolve_name(f"{__package__}.distributed_session:DistributedSession")))
-        return super().__new__(cls)
+    _has_run = True
+    _own_order = False
+    _replicas: Replicas | None = None
+    _unshared_data: UnsharedData[Any] | None = None
+    _loop: Callable[[], SplitData[Any] | None] = staticmethod(lambda: None)
+    """A weak reference to the result of :meth:`split` in a run."""
+    _load_merged: Callable[[Model], object] | None = None
+    _is_stopping: Callable[[], bool] = staticmethod(lambda: False)
 
     @reject_misplaced_settings("Session")
     def __init__(
@@ -248,130 +244,49 @@ class Session:
         encrypt: bool = False,
         start_step: int | None = None,
     ) -> None:
-        # Complete the arguments from the environment, and check them.
-        self._hosts = None if on is None else HostStarter(on)
-        mailbox = choose_mailbox(mailbox, has_hosts=on is not None)
-        secret = choose_secret(secret)
-        node = choose_node_name(node)
-        if mailbox is None:
-            mailbox = read_variable(ENV_PREFIX + "MAILBOX") or None
-        if mailbox is None:
-            raise ConfigurationError(
-                "The session has no mailbox, and can't do without one.",
-                "Pass on='HOST', or start the script with `gradientmail run --on HOST -- COMMAND`, or alone with "
-                "`gradientmail run FOLDER -- COMMAND`. Or give Session(..., mailbox=URL) a folder or a bucket.",
-            )
-        if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
-            raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")
-        if is_launched():  # the command's flags set what the script leaves out
-            node = read_variable(ENV_PREFIX + "NODE") if node is None else node
-            role = read_variable(ENV_PREFIX + "ROLE") if role is None else role
-            syncer = read_variable(ENV_PREFIX + "SYNCER") if syncer is None else syncer
-        algorithm = resolve_algorithm(algorithm, os.environ)
-        role = DEFAULT_ROLE if role is None else role
-        lease_timeout = resolve_lease_timeout(lease_timeout, os.environ)
-        check_numbers(min_nodes, lease_timeout, progress_timeout, close_timeout=close_timeout, ranks=ranks)
-        min_nodes = resolve_min_nodes(min_nodes, os.environ)
-        encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
-        open_checkpointer = partial(make_checkpointer, remote_checkpoint, remote_checkpoint_every, node)
-        open_checkpointer()  # checks these arguments
-        asked = resolve_split_work(split_work, os.environ)
-        obstacle = find_obstacle(algorithm, role, syncer, ranks)
-        is_off_by_default = asked is None and on is None  # a job needs a loop that calls split()
-        split_work = not is_off_by_default and choose_splitting(asked, obstacle, _tell)
-        if on is not None:
-            begin_script_start(mailbox, splits_work=split_work)
-        arguments = {
-            "split_work": split_work,
-            "node": node,
-            "min_nodes": min_nodes,
-            "syncer": syncer,
-            "role": role,
-            "remote_checkpoint_every": remote_checkpoint_every,
-            "grace": grace,
-        }
-        for sentence in find_ignored_variables(os.environ, algorithm, arguments):
-            logger.warning("%s", sentence)
+        options: dict[str, Any] = dict(locals())
+        del options["self"], options["model"]
+        self._module = model
+        self._start = start_step or 0
+        self._has_run = _needs_run(options)
+        if not self._has_run:
+            self._set_up(SingleProcess(cast(RestorableModel, model)), partial(Participant, **options))
+            self._status = _Status(node=node or default_node())
+            return
 
-        # Decide what the node is, and how it finds its run.
-        self.node, is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
-        """This node's name in the run."""
-        self._model = adapt_model(model, trains=True)
-        self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
-        algorithm = with_budget(algorithm, max_cost)
-        algorithm = choose_algorithm(algorithm, self._model.schema)
-        self._arrival = Arrival()
-        self._start_step = start_step
-        self._route: LoopRoute | None = None
-        if split_work:
-            finder = RunFinder(mailbox, node, secret, lease_timeout, _tell, encrypt=encrypt)
-            is_remote = remote_checkpoint is not None
-            self._route = LoopRoute(finder, _tell, self, start_step, has_remote_checkpoint=is_remote)
-        self._plan = NodePlan(
-            node=self.node,
-            model=self._model,
-            algorithm=algorithm,
-            timeouts=Timeouts(lease_timeout, progress_timeout),
-            secret=secret,
-            encrypt=encrypt,
-            splits_work=split_work,
-            trains_on_cpu=is_on_cpu(self._model),
-            min_nodes=min_nodes,
-            role="learner" if is_invited else check_training_role(role),
-            syncer=check_node_id(syncer) if syncer is not None else None,
-            is_invited=is_invited,
-        )
-
-        self._mailbox = mailbox
-        self._callbacks = callbacks
-        self._open_checkpointer = open_checkpointer
         self._own_order = resolve_switch("own_order", own_order, os.environ)
-        self._order = OwnOrder()
-        self._new_model = NewModelGuard(self._model, node)
-        self._same_batches: SameBatches | None = None
-        self._ranks = ranks
-        self._sigterm = sigterm
-        self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
-        self._pause_depth = 0
-        self._close_timeout = choose_close_timeout(check_limit("close_timeout", close_timeout), lease_timeout)
-        self._make_parts()
+        processes: NodeProcesses = SingleProcess(cast(RestorableModel, model))  # the participant adapts the module
+        if has_other_processes(model):
+            if remote_checkpoint is not None:
+                raise ConfigurationError(
+                    "remote_checkpoint doesn't support nodes with several processes.",
+                    "Save checkpoints on disk instead.",
+                )
+            self._replicas = Replicas(model)
+            processes = self._replicas.processes
+            options["own_order"] = False  # every process needs that order, not only the leader
+        self._set_up(processes, partial(Participant, **options))
+        self.run_on_leader(lambda leader: setattr(leader, "before_leaving", self._release_files))
 
-        for sentence in find_overridden_run(list_user_variables(), mailbox, secret):
-            logger.warning("%s", sentence)
-            report(warning=sentence)
-        self._hint = SplitWorkHint(is_due=is_off_by_default and obstacle is None)
-        if self._hosts is not None:
-            self._hosts.begin(self._describe_run())
+    def _set_up(self, processes: NodeProcesses, open_participant: Callable[[Model], Participant]) -> None:
+        self._processes = processes
+        self._process_count = processes.size
+        self._open_participant = open_participant
+        self._participant: Participant | None = None
+        self._status: Participant | _Status = _Status()
+        """Has the properties: the participant itself, or with several processes the values of the last call."""
+        self._is_open = False
+        """Whether the leader has been asked for its participant. All processes know that."""
+        self._has_joined = False
+        self._has_left = False
+        self._saved_state: Mapping[str, object] = {}
+        self._steps = 0
+        self._pending_samples = 0
+        self._plan: StepPlan | None = None
+        self._evaluation_depth = 0
+        self._evaluation_stack = ExitStack()
 
-    def _describe_run(self) -> RunOptions:
-        return RunOptions(self._mailbox, self._plan.secret, self._plan.timeouts.lease, self._plan.min_nodes)
-
-    def _make_parts(self) -> None:
-        """Create the mailbox, the engine and the other parts that serve one run, in a state that isn't joined.
-
-        This is called again if the session has to join another run, or with another algorithm.
-        """
-        mailbox = self._mailbox
-        self._store = resolve_mailbox(mailbox)
-        self._clock = SystemClock()
-        outer: Mailbox | None = None  # the whole mailbox, if the run may be in one of its folders
-        if isinstance(mailbox, NestedMailbox):
-            outer = mailbox.outer
-        elif self._route:
-            outer = self._store
-        callbacks: Sequence[Callback] = (Reporter(),) if self._callbacks is None else self._callbacks
-        listeners: list[Callback] = [*callbacks, self._suggest_split_work, LauncherReport(self._plan.splits_work)]
-        parts = self._plan.build(self._store, outer, self._clock, listeners)
-        self._parts = parts
-        self._host = parts.host
-        self._engine = parts.engine
-        self._resuming = Resuming(parts, self._open_checkpointer(), self.state_dict)
-        self._losses = LossReader(parts.host.loss)
-        self._state = SessionState()
-        self._exit = Exit(self, self._state, parts, self._resuming, self._new_model, self._clock, self._close_timeout)
-        call_after_fork(self._state.end_forked_copy)
-
-    # -- joining and leaving -------------------------------------------------------------------------------
+    # -- joining and leaving ---------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
         """Join the run, unless the session has joined already."""
@@ -400,115 +315,31 @@ class Session:
             MailboxError: The store can't be used.
             SessionClosed: The session has joined before, or has ended.
         """
-        if self._state.has_ended or self._state.joined is not None:
+        if not self._has_run:
+            self._has_joined = True
+            _announce_training_alone()
+            return self
+        if self._has_joined or self._has_left:
             raise SessionClosed("This session was already used.", "Make a new Session.")
-        replace_earlier_sessions(self, self._model)
-        if self._hosts is not None:
-            self._hosts.start(self._describe_run())
-        try:
-            if self._route is None:
-                wait_for_lead(lambda lead: lead.has_run)  # a host must not create the run
-                self._enter_stage(Stage(), self._arrival)
-            else:
-                self._route.join()
-        except OtherAlgorithm as error:
-            if not self._switch_to_gossip(error.stored):
-                raise
-            self._enter_stage(Stage(), self._arrival)
+
+        def join_run(leader: Participant) -> None:
+            if self._saved_state:
+                leader.load_state_dict(self._saved_state)
+            if not leader.is_joined:  # a trainer may get a session that the user has joined
+                leader.join()
+
+        replicas = self._replicas
+        if replicas is not None:
+            agree = self._processes.run
+            replace_earlier_sessions(self, replicas.processes.adapter, lambda is_replaced: agree(lambda: is_replaced))
+        self.run_on_leader(join_run)
+        self._has_joined = True
+        if replicas is not None:
+            _open_sessions.add(self)
+            replicas.processes.copy_leader()  # if the program initialized them differently, they'd never become equal
+            if self._own_order and not self.splits_work:
+                replicas.order.begin(self.data_seed(0), is_resumed=bool(self._saved_state))
         return self
-
-    def _switch_to_gossip(self, stored: Mapping[str, object]) -> bool:
-        """Rebuild the session for gossip, if the run uses that and the script has named no algorithm.
-
-        Args:
-            stored: The run's settings, or the session's state in a checkpoint.
-
-        Returns:
-            Whether the session has switched.
-        """
-        if (plan := self._plan.for_gossip(stored)) is None:
-            return False
-        self._plan = plan
-        self._make_parts()
-        self._host.emit(SettingsAdopted(("algorithm=FactoredGossip()",)))
-        return True
-
-    def _arrive(self, arrival: Arrival) -> None:
-        """Make :meth:`join` enter the run at this session's mailbox, without searching the mailbox's trainings.
-
-        A plugin has found the run already. ``arrival`` says how long to wait for ``min_nodes``, and whether to watch
-        for the run being replaced.
-        """
-        self._route = None
-        self._arrival = arrival
-
-    def _enter_stage(self, stage: Stage, arrival: Arrival) -> None:
-        """Start the engine thread, join the run of ``stage``, and prepare for training. Aborts the session on an error.
-
-        Args:
-            stage: Which run of the mailbox to join. Stage 0 is the one at the mailbox itself.
-            arrival: How long to wait for ``min_nodes``, and whether to watch for the run being replaced.
-        """
-        if stage.number:
-            self._parts.meter._inner = stage.enter(self._store, self._model.schema)
-        started_at = time.monotonic()
-        self._state.waiting = Waiting(self._parts, BackgroundLoop(), self._exit.raise_failure)
-        call_at_exit(self._exit.leave_at_exit)
-        try:
-            if self._sigterm:
-                self._exit.watch_signals(self._grace)
-            self._new_model.before_join()
-            joined = join_run(self._parts, self._state.waiting, self._resuming, self._pause_and_wait, arrival)
-            self._state.joined = joined
-            is_resumed = self._parts.statistics.has_resumed
-            self._new_model.after_join(self._engine.run_id, self.mailbox_url, is_resumed=is_resumed)
-            TERMINATION.begin_session(self._exit.estimate_notice)
-            if self._ranks is not None:
-                joined.patterns.take_rank(self._ranks)
-            if not self._host.splits_work:  # a shared job does this at its first step
-                LOADED_FILES.stop()
-            if self._host.splits_work:
-                self._state.job = SessionJob(
-                    self._parts, joined, self._run_for_job, self._wait_for_job, started_at, self.pause
-                )
-                shrinking = shrink_earlier_runs(self._host, self._plan.secret)
-                joined.waiting.loop.call(lambda: self._engine.add_background_task(shrinking))
-            elif self._own_order:
-                self._order.begin(self.data_seed(0), is_resumed=is_resumed)
-                self._same_batches = SameBatches(self._model, self._engine, self._state.waiting.loop)
-        except BaseException as error:
-            self.abort(f"{type(error).__name__} while joining")
-            raise
-
-    def _take_back_join(self, reason: str) -> None:
-        """Abort the current run, and rebuild the session's parts so that it can join another one."""
-        self.abort(reason)
-        self._make_parts()
-
-    def _join_run_of_data(self, describe: Callable[[Identity], Identity]) -> tuple[int, int]:
-        """Change to another run if the loop's data or length shows that this is another training.
-
-        Args:
-            describe: Adds the data and the length to the training's description.
-
-        Returns:
-            Two steps that place the loop in the chosen run: that of the loop's own checkpoint, and that from which the
-            run began. Both are 0 unless somebody has resumed from a checkpoint.
-        """
-        own_steps = self._start_step or 0
-        if self._route is None:
-            return own_steps, own_steps
-        with IDLE_START.finding_run():
-            self._route.show_data(describe)
-        self._route.wait_for_job()
-        return own_steps, self._route.count_earlier(own_steps)
-
-    def _note_split(self, *, is_over: bool) -> None:
-        """Record that the job has accepted the loop. If it is over, tell the user that the loop only gets its model."""
-        if self._route is not None:
-            self._route.confirm()
-            if is_over:
-                self._route.tell_pass()
 
     def attach(self, optimizer: object, samples: int = 1) -> Self:
         """Join the run, and count each step of ``optimizer`` from now on. Then don't call :meth:`step`.
@@ -524,10 +355,12 @@ class Session:
             ConfigurationError: The optimizer isn't one of PyTorch.
             GradientMailError: Joining has failed, see :meth:`join`.
         """
+        if not self._has_run:
+            return self.join()
         samples = parse_sample_count(samples)
         call_after_steps(optimizer, lambda: self.step(samples) if self.is_joined else None)
-        note_optimizer(self, optimizer)
-        self._run_on_leader(lambda session: setattr(session, "_optimizer", weakref.ref(optimizer)))
+        note_optimizer(self if self._replicas else cast(Participant, self._participant), optimizer)
+        self.run_on_leader(lambda leader: leader.note_optimizer(optimizer))
         if framework_of(self.model) == "torch":  # it may train copies of the parameters
             cast(Any, getattr(self.model, "mirrored", self.model))._optimizers.attached.add(optimizer)
         return self.join()
@@ -548,17 +381,14 @@ class Session:
             SessionFailed: The node has failed.
             SystemExit: The process has got SIGTERM. The node has left the run by then.
         """
-        self._release_files()
-        job = self._state.job if self.is_joined else None
-        if job is not None:
-            job.model.restore()
-        self._exit.close(check_limit("within", within))
-        if job is not None:
-            job.model.write_final(is_last=True)
-            if job.share.is_open and job.timer.is_over:
-                unfinished_loops.note_end(self.mailbox_url)
-            if self._route is not None and job.share.is_open and within is None and not TERMINATION.is_requested:
-                self._route.finish()
+        check_limit("within", within)
+        self._forget_loop()
+        if self._has_left:
+            return
+        self._has_left = True
+        if self._is_open:
+            self.run_on_leader(lambda leader: leader.close(within=within))
+        self._processes.close()
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.
@@ -568,18 +398,36 @@ class Session:
         Args:
             reason: Why the node leaves, for the event :class:`SessionEnded`.
         """
+        self._forget_loop()
+        self._has_left = True
+        participant = self._participant
+        for leave in (
+            self._processes.abandon,
+            self._evaluation_stack.close,
+            lambda: participant.abort(reason) if participant is not None else None,
+        ):
+            try:
+                leave()
+            except Exception:
+                logger.exception("Leaving the run failed")
+
+    def _forget_loop(self) -> None:
+        """Undo what the session has done to this process for the loop, because it leaves."""
+        _open_sessions.discard(self)
         self._release_files()
-        is_interrupted = isinstance(sys.exception(), KeyboardInterrupt)
-        self._exit.abort(reason, is_interrupted=is_interrupted)
-        if is_interrupted:  # the script may catch it, and go on for long
-            free_hosts()
+        if self._replicas is not None:
+            self._replicas.order.end()
 
     def _release_files(self) -> None:
         """Stop guarding the output files that the loop of :meth:`split` protects from being overwritten."""
         if (loop := self._loop()) is not None:
             loop._files.release()
 
-    # -- training ------------------------------------------------------------------------------------------
+    def _check_joined(self) -> None:
+        if not self.is_joined:
+            raise SessionClosed("The session is not joined.", "Use this between join() and close().")
+
+    # -- training --------------------------------------------------------------------------------------------
 
     def step(self, samples: int = 1) -> bool:
         """Tell the session about one optimizer step. Call it after ``optimizer.step()``.
@@ -603,79 +451,30 @@ class Session:
         """
         if samples.__class__ is not int or samples < 0:
             samples = parse_sample_count(samples)
-
-        # Check that the step may count.
-        state = self._state
-        engine = self._engine
-        joined = state.joined
-        job = state.job
-        if joined is None or state.has_ended:
-            if state.is_forked_copy:
+        if not self._has_run:
+            self._steps += 1
+            return False
+        if not self.is_joined:
+            if self._participant is not None and self._participant.is_forked_copy:
                 raise make_fork_error()
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
-        if self._is_idling():
-            return self._note_step_in_loop()
-        if self._pause_depth:
-            if (split := self._loop()) is not None and split._is_between_epochs:
+        loop = self._loop()
+        if loop is not None and loop._is_idling:  # the step doesn't count, and its update is taken back
+            return loop._note_step()
+
+        def count(leader: Participant) -> bool:
+            if leader.is_paused and loop is not None and loop._is_between_epochs:
                 raise ConfigurationError(
                     "The optimizer has stepped after the epoch's last batch, while the model is loaded for validation.",
                     "Only one step for leftover batches may come there. It needs split(accumulate=...).",
                 )
-            raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
-        learner = joined.learner
-        waiting = joined.waiting
-        try:
-            self._new_model.check_step()
-            self._check_step()
-            if self._route is not None and self._route.is_replaced():
-                raise RunMismatch(
-                    "The job has moved to another machine's checkpoint, which is further than this loop.",
-                    "Start this machine again, with the same command.",
-                )
-        except (ConfigurationError, RunMismatch) as error:
-            waiting.is_model_torn = True  # so nothing is published, even after SIGTERM
-            self.abort(error.cause)
-            raise
+            return leader.step(total)
 
-        # Count it. The learner publishes the fragments that are due, and writes finished merges into the model.
-        self._order.note_step()
-        self._losses.note_step()
-        if self._same_batches is not None:
-            self._same_batches.note_step()
-        if job is not None:
-            job.count_step()
-        waiting.is_model_torn = True
-        changed = learner.step(samples) if job is None else job.timer.times.time_copies(lambda: learner.step(samples))
-        waiting.is_model_torn = False
-        self._resuming.load_pending()
-
-        # React to what has happened in the background.
-        if engine.failure is not None:
-            self._exit.raise_failure()
-        if engine.is_elected_syncer:
-            changed = waiting.wait_while_syncer(learner) or changed
-        if learner.blocked:
-            changed = waiting.wait_for_merges(learner, lambda: not learner.blocked)[0] or changed
-            learner.reset_step_timer()
-        if learner.poisoned:
-            self._exit.fail_poisoned()
-        self._resuming.save_if_due(waiting, learner.state.local_step)
-        joined.patterns.check_rank()
-        if TERMINATION.is_requested and not (job and job.leaves_after_step):
-            self.close()
-        return self._note_step_in_loop() or changed
-
-    def _is_idling(self) -> bool:
-        """Return whether the loop of :meth:`split` is in a step that doesn't count, and whose update is taken back."""
-        return (loop := self._loop()) is not None and loop._is_idling
-
-    def _note_step_in_loop(self) -> bool:
-        """Tell the loop of :meth:`split`, if any, that the optimizer has stepped.
-
-        Returns:
-            Whether that may have changed the model's parameters.
-        """
-        return self.is_joined and (loop := self._loop()) is not None and loop._note_step()
+        if self._replicas is not None:
+            self._replicas.note_step()
+        total = self._processes.sum_samples(samples)
+        changed = self.run_on_leader(count)
+        return (loop is not None and self.is_joined and loop._note_step()) or changed
 
     def run(self, step: Callable[[T], int | None], data: Iterable[T]) -> None:
         """Train on all of ``data``. Joins the run before and closes the session after it, unless it was joined already.
@@ -707,29 +506,9 @@ class Session:
         Raises:
             SessionClosed: The session isn't joined.
         """
-        joined = self._state.require_joined()
-        learner = joined.learner
-        loop = joined.waiting.loop
-        job = None if self._pause_depth else self._state.job
-        if job is not None:
-            job.pauses.begin()
-        self._pause_depth += 1
-        if self._pause_depth == 1:
-            loop.call_soon(self._engine.pause_training)
-        try:
-            yield
-        finally:
-            self._pause_depth -= 1
-            if job is not None:
-                job.pauses.end()
-            if self._pause_depth == 0 and not self._state.has_ended:
-                learner.reset_step_timer()
-                loop.call_soon(self._engine.resume_training)
-
-    @contextmanager
-    def _pause_and_wait(self) -> Iterator[None]:
-        """Pause the session in this context, and mark the thread as waiting, so that SIGTERM may interrupt it."""
-        with self.pause(), TERMINATION.interruptible_wait():
+        if self._replicas is not None:
+            self._check_joined()
+        with nullcontext() if self._participant is None else self._participant.pause():
             yield
 
     @contextmanager
@@ -748,13 +527,17 @@ class Session:
         Raises:
             SessionClosed: The session hasn't joined.
         """
-        if self._state.has_ended and self._state.joined is not None:
+        if self._participant is not None and self._process_count == 1:
+            with self._participant.global_model() as step:
+                yield step
+        elif not self._has_run or (self._has_joined and self._has_left):
             yield self.global_step
-            return
-        with self.pause(), hold_merged_model(self._parts, self._state.require_joined()) as is_merged:
-            yield self.global_step if is_merged else None
+        else:
+            self._check_joined()
+            with self.evaluation(committed=True) as step:
+                yield step
 
-    # -- checkpoints ---------------------------------------------------------------------------------------
+    # -- checkpoints -----------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, object]:
         """Return the state of this session as plain JSON. Save it in your checkpoint, with the model and the optimizer.
@@ -764,8 +547,11 @@ class Session:
         Raises:
             SessionClosed: The session isn't joined.
         """
-        joined = self._state.require_joined()
-        return {**joined.waiting.loop.run(self._engine.state_dict()), "data_order": joined.patterns.data_order}
+        if not self._has_run:
+            return dict(STATE_WITHOUT_RUN)
+        if self._replicas is not None:
+            self._check_joined()
+        return {} if self._participant is None else self._participant.state_dict()
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
         """Continue from a checkpoint. Call it before :meth:`join`, after you have restored the model and the optimizer.
@@ -779,16 +565,14 @@ class Session:
             ConfigurationError: ``state`` is not what :meth:`state_dict` returned.
             SessionClosed: The session has joined already.
         """
-        if self._state.joined is not None or self._state.has_ended:
-            raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
-        if state == STATE_WITHOUT_RUN:
-            return
-        state = translate_session_state(state)
-        self._switch_to_gossip(state)
-        self._resuming.load_own_checkpoint(state)
-        self._saved_run = state.get("run")
+        if self._participant is not None and self._process_count == 1:
+            self._participant.load_state_dict(state)
+        elif self._has_run:
+            if self._has_joined or self._has_left:
+                raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
+            self._saved_state = state  # loading needs all processes, and only the first may have the state
 
-    # -- shared work ---------------------------------------------------------------------------------------
+    # -- shared work -----------------------------------------------------------------------------------------
 
     def split(
         self,
@@ -848,11 +632,18 @@ class Session:
             RunFinished: The mailbox's training is equal, and has finished.
             SessionClosed: The session isn't joined.
         """
-        if not self.is_joined:
-            raise SessionClosed("The session is not joined.", "Use this between join() and close().")
+        if not self._has_run:
+            names = LoopNames.parse(keep, best, counter, every)
+            list_script_objects(state, self._module)  # reports a mistake before the script gets to a second machine
+            self._unshared_data = UnsharedData(
+                data, self._module, epochs=epochs, steps=steps, accumulate=accumulate, start=self._start, names=names
+            )
+            return cast("SplitData[T]", self._unshared_data)
+
+        self._check_joined()
         describe = partial(add_split, data=data, epochs=epochs, steps=steps, accumulate=accumulate)
-        start = self._run_on_leader(
-            lambda session: session._join_run_of_data(partial(describe, compares_data=self._own_order))
+        start = self.run_on_leader(
+            lambda leader: leader.join_run_of_data(partial(describe, compares_data=self._own_order))
         )
         outputs = None
         if args is not None:
@@ -860,7 +651,7 @@ class Session:
             outputs = ScriptOutputs(args, self.node, _tell)
         adapter = getattr(self.model, "mirrored", self.model)
         loop = SplitData(
-            lambda work: self._run_on_leader(lambda session: work(session._get_job())),
+            lambda work: self.run_on_leader(lambda leader: work(leader.get_job())),
             data,
             epochs=epochs,
             steps=steps,
@@ -871,7 +662,7 @@ class Session:
             url=self.mailbox_url,
             abort=self.abort,
             start=start,
-            note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
+            note_split=lambda is_over: self.run_on_leader(lambda leader: leader.note_split(is_over=is_over)),
             adapter=adapter,
             outputs=outputs,
             names=LoopNames.parse(keep, best, counter, every),
@@ -881,66 +672,20 @@ class Session:
         self._loop = weakref.ref(loop)
         return loop
 
-    def _run_on_leader(self, work: Callable[["Session"], T]) -> T:
-        """Return ``work(self)``. :class:`DistributedSession` overrides this to run it on the first process."""
-        return work(self)
-
     def _use_own_seeds(self) -> None:
         """With ``own_order``, shift the process's random seeds so that they differ from those of the other nodes."""
         if self._own_order:
             shift_random_seeds(self.data_seed(0))
 
-    def _end_own_order(self) -> None:
-        """Stop giving this node its own data order, and stop checking whether other nodes read the same batches."""
-        self._order.end()
-        if self._same_batches is not None:
-            self._same_batches.close()
-
     @property
     def mailbox_url(self) -> str:
         """The address of the run."""
-        return self._parts.meter.url
+        return self._status.mailbox_url
 
     @property
     def splits_work(self) -> bool:
         """Whether the nodes share one job."""
-        return self._host.splits_work
-
-    def _get_job(self) -> SessionJob:
-        """Return this node's part in the shared job, for integrations. Loops use :meth:`split`."""
-        if self._state.job is None:
-            self._state.require_joined()
-            raise ConfigurationError("This session doesn't share a job.", "Give Session(..., split_work=True).")
-        return self._state.job
-
-    def _run_for_job(self, work: Coroutine[object, None, T]) -> T:
-        """Run a coroutine of the shared job on the engine thread, and return its result.
-
-        Raises :class:`SessionClosed` if the session isn't joined, and :class:`SessionFailed` if the node has failed.
-        """
-        if not self.is_joined:
-            work.close()  # it will never be awaited
-        result = self._state.require_joined().waiting.run(work)
-        self._exit.raise_failure()
-        return result
-
-    def _wait_for_job(self) -> None:
-        """While the job has no work for this node, wait a moment for merges, and write them into the model.
-
-        After SIGTERM this closes the session, and if the training has diverged it raises an error.
-        """
-        joined = self._state.require_joined()
-        if joined.learner.poisoned:
-            self._exit.fail_poisoned()
-        if TERMINATION.is_requested:
-            self.close()
-        is_unused = self.node in self._engine.run_view.unused_nodes
-        joined.waiting.wait_for_news(joined.learner, PAID.floor if is_unused else PAUSED.floor)
-
-    def _suggest_split_work(self, event: Event) -> None:
-        """At the first merge of several nodes that may repeat each other's work, emit a hint at ``split_work``."""
-        if (hint := self._hint.check(event)) is not None:
-            self._host.emit(hint)
+        return self._status.splits_work
 
     def shared_queue(
         self,
@@ -969,8 +714,9 @@ class Session:
         Raises:
             SessionClosed: The session isn't joined.
         """
-        self._hint.is_due = False
-        return self._state.require_joined().patterns.shared_queue(units, load, name=name, block=block, ahead=ahead)
+        if not self._has_run:
+            return cast("SharedQueue[Any]", map(load, range(units)))
+        return self._get_only_process().shared_queue(units, load, name=name, block=block, ahead=ahead)
 
     def shared_passes(self, units: int, *, name: str = "data", block: int = 1) -> SharedPasses:
         """Share ``units`` pieces of data among all nodes, epoch after epoch. Data loaders with workers use this.
@@ -988,8 +734,24 @@ class Session:
         Raises:
             SessionClosed: The session isn't joined.
         """
-        self._hint.is_due = False
-        return self._state.require_joined().patterns.shared_passes(units, name=f"{name}-{units}x{block}", block=block)
+        self._check_has_run()
+        return self._get_only_process().shared_passes(units, name=name, block=block)
+
+    def _get_only_process(self) -> Participant:
+        """Return the participant for a shared queue, which can't serve other processes."""
+        if self._participant is None or self._process_count > 1:
+            raise ConfigurationError(
+                "shared_queue() and shared_passes() don't support nodes with several processes.",
+                "Use Session(..., ranks=N), and divide the node's part among its processes.",
+            )
+        return self._participant
+
+    def _check_has_run(self) -> None:
+        if not self._has_run:
+            raise ConfigurationError(
+                "shared_passes() and take_rank() need a run, but the session has no mailbox.",
+                "Give Session(..., mailbox=FOLDER), or start the script with `gradientmail run FOLDER -- COMMAND`.",
+            )
 
     def barrier(self, name: str, count: int, timeout: float | None = None) -> None:
         """Wait until ``count`` nodes, this one included, have called this with the same ``name``.
@@ -1003,14 +765,13 @@ class Session:
             WaitTimeout: Too few nodes have come within ``timeout``.
             SessionClosed: The session isn't joined.
         """
-        self._state.require_joined().patterns.barrier(name, count, timeout)
+        if self._has_run:
+            self._ask_in_run(lambda leader: leader.barrier(name, count, timeout))
 
     @property
     def rank(self) -> int | None:
         """The part of the data that this node holds, from 0 to ``ranks`` - 1. None without ``ranks``."""
-        return (
-            self._state.joined.patterns.rank if self._state.joined is not None and not self._state.has_ended else None
-        )
+        return self._status.rank
 
     def data_seed(self, seed: int) -> int:
         """Return a seed for shuffling this node's data, so that no two nodes read it in the same order.
@@ -1025,9 +786,7 @@ class Session:
         Raises:
             SessionClosed: The session isn't joined.
         """
-        joined = self._state.require_joined()
-        order = joined.waiting.run(joined.patterns.choose_data_order(self.global_step, self._resuming.data_order))
-        return node_seed(order, seed)
+        return self._ask_in_run(lambda leader: leader.data_seed(seed)) if self._has_run else seed
 
     def take_rank(self) -> int:
         """Take another rank after :class:`RankLost`. Waits until one is free.
@@ -1039,11 +798,10 @@ class Session:
             ConfigurationError: The session has no ``ranks``.
             SessionClosed: The session isn't joined.
         """
-        if self._ranks is None:
-            raise ConfigurationError("This session has no ranks.", "Give Session(..., ranks=N).")
-        return self._state.require_joined().patterns.take_rank(self._ranks)
+        self._check_has_run()
+        return self._ask_in_run(lambda leader: leader.take_rank())
 
-    # -- status --------------------------------------------------------------------------------------------
+    # -- status ----------------------------------------------------------------------------------------------
 
     def report_loss(self, loss: SupportsFloat) -> None:
         """Show the training loss in ``gradientmail status``. Call it after any step.
@@ -1052,42 +810,47 @@ class Session:
             loss: A number or a tensor. A tensor is read only a few times a second, and one on CUDA without waiting for
                 the GPU.
         """
-        self._losses.report(loss)
+        if self._participant is not None:
+            self._participant.report_loss(loss)
 
     @property
+    def node(self) -> str:
+        """This node's name in the run."""
+        return self._status.node
+
+    @cached_property
     def model(self) -> Model:
         """The model as the run sees it: a set of named tensors."""
-        return self._model
+        if not self._has_run:
+            return adapt_model(self._module)
+        return self._processes.model if self._participant is None else self._participant.model
 
     @property
     def is_joined(self) -> bool:
         """True between :meth:`join` and the end of the session."""
-        return self._state.joined is not None and not self._state.has_ended
+        return (self._status.is_joined if self._has_run else self._has_joined) and not self._has_left
 
     @property
     def has_ended(self) -> bool:
         """True after :meth:`close`, :meth:`abort` or a failure."""
-        return self._state.has_ended
-
-    @property
-    def _was_alone(self) -> bool:
-        """Whether this node has heard of no other node in the run."""
-        return not self._engine.run_view.nodes.has_met_others
+        return self._has_left or self._status.has_ended
 
     @property
     def global_step(self) -> int:
         """Optimizer steps of the run so far, as far as this node knows."""
-        return self._state.joined.learner.state.global_step if self._state.joined is not None else 0
+        if self._has_run:
+            return self._status.global_step
+        return self._start + self._steps if self._unshared_data is None else self._unshared_data.position
 
     @property
     def rounds_seen(self) -> int:
         """Finished rounds of the run that this node knows of, over all fragments."""
-        return self._engine.rounds_seen
+        return self._status.rounds_seen
 
     @property
     def versions(self) -> tuple[int, ...]:
         """For each fragment, the version of the merged parameters that the model has received last."""
-        return self._state.joined.learner.versions if self._state.joined is not None else ()
+        return tuple(self._status.versions)
 
     def expect_last_step(self, step: float | None) -> None:
         """Tell the session at which step training ends.
@@ -1100,38 +863,232 @@ class Session:
         Raises:
             ConfigurationError: ``step`` isn't a valid number of steps.
         """
-        if isinstance(step, float) and step >= 0:
-            step = None if step == math.inf else math.ceil(step)
-        self._engine.run_view.last_step = cast("int | None", check_limit("the last step", step))
+        if self._has_run:
+            self.run_on_leader(lambda leader: leader.expect_last_step(step))
 
     @property
     def merged_tokens(self) -> int:
         """Tokens (or samples) of all nodes that were merged so far, averaged over the fragments."""
-        return self._engine.merged_tokens
+        return self._status.merged_tokens
 
     @property
     def batch_size(self) -> int | None:
         """This node's share of the algorithm's ``global_batch_size``; None if that is not set."""
-        return self._engine.batch_share
-
-    def _name_data_unit(self, unit: str) -> None:
-        """Note whether the numbers for :meth:`step` count ``samples`` or ``tokens``. Empty means unknown."""
-        self._engine.run_view.data_unit = unit
-
-    def _find_batch_part(self) -> BatchPart | None:
-        """Return which samples of the next global batch are this node's, or None if the run has no global batch."""
-        return self._engine.find_batch_part()
+        return self._status.batch_size
 
     @property
     def token_accounting(self) -> TokenAccounting:
         """Where this node's tokens (or samples) went: merged, still on their way, or dropped, and why."""
-        fragments = self._state.joined.learner.fragment_tokens if self._state.joined is not None else ()
-        totals = self._engine.run_view.node_totals
-        return TokenAccounting(self.node, fragments, self._parts.statistics.decisions, totals.merged, totals.refused)
+        return TokenAccounting(self.node, ()) if self._participant is None else self._participant.token_accounting
 
     def metrics(self) -> dict[str, float]:
         """Return numbers for a progress bar or a logger, by name.
 
         ``participants`` and ``cosine`` are those of the newest round that was written into the model.
         """
-        return collect_metrics(self._parts, self._state.joined.learner if self._state.joined is not None else None)
+        return {} if self._participant is None else self._participant.metrics()
+
+    # -- for the plugins -------------------------------------------------------------------------------------
+
+    @classmethod
+    def for_trainer(
+        cls,
+        processes: NodeProcesses,
+        open_participant: Callable[[Model], Participant],
+        *,
+        load_merged: Callable[[Model], object] | None = None,
+        is_stopping: Callable[[], bool] = lambda: False,
+    ) -> Self:
+        """For plugins: return the session of a trainer that has connected its ``processes`` itself.
+
+        The trainer calls :meth:`add_samples` and :meth:`count_step` instead of :meth:`step`.
+
+        Args:
+            processes: The node's processes, with the model.
+            open_participant: The leader calls this once with its model, when it first needs the run.
+            load_merged: Loads the merged parameters from the mailbox, for an :meth:`evaluation` before that.
+            is_stopping: Asked by the leader around each step. If it returns True the step isn't counted: a step can
+                wait for other nodes, and a process that was told to stop must not.
+        """
+        session = cls.__new__(cls)
+        session._set_up(processes, open_participant)
+        session._load_merged = load_merged
+        session._is_stopping = is_stopping
+        return session
+
+    def add_samples(self, samples: int, unit: str = "") -> None:
+        """For plugins: count ``samples`` of this process with the next step. ``unit`` is ``samples`` or ``tokens``."""
+        self._pending_samples += samples
+        if self._participant is not None:
+            self._participant.name_data_unit(unit)
+
+    def count_step(self, *, is_total: bool = False) -> bool:
+        """For plugins: count an optimizer step, and update ``must_stop`` and ``is_overtaken``. All processes call this.
+
+        Args:
+            is_total: Whether each process has counted the samples of all processes, so that they aren't added up.
+
+        Returns:
+            Whether merged parameters were written into the model.
+        """
+        pending = self._pending_samples
+        self._pending_samples = 0
+        total = pending if is_total else self._processes.sum_samples(pending)
+        self._steps += 1
+
+        def count(leader: Participant) -> tuple[bool, bool]:
+            has_changed = not self._is_stopping() and leader.step(total)
+            return has_changed, self._is_stopping()
+
+        changed, self.must_stop = self.run_on_leader(count)
+        plan = self._plan
+        if plan is not None and (changed or self._steps % END_CHECK_STEPS == 0):
+            self.is_overtaken = self.run_on_leader(
+                lambda leader: plan.is_overtaken(self._steps, leader.global_step, time.monotonic())
+            )
+        return changed
+
+    def expect_steps(self, steps: int, *, follows_run: bool = False) -> None:
+        """For plugins: say after how many further steps the training ends. All processes call this.
+
+        A trainer's own last step isn't the run's if it trains a second time, or began the run from a checkpoint.
+
+        Args:
+            steps: The number of remaining steps.
+            follows_run: Count the steps of faster nodes too, and set :attr:`is_overtaken` when they reach the end.
+        """
+
+        def expect(leader: Participant) -> int:
+            last_step = leader.global_step + steps
+            leader.expect_last_step(last_step)
+            return last_step
+
+        last_step = self.run_on_leader(expect)
+        self._steps = 0
+        self._plan = StepPlan(steps, last_step, time.monotonic()) if follows_run else None
+
+    @contextmanager
+    def evaluation(self, *, committed: bool) -> Iterator[int | None]:
+        """For plugins: pause the node within this context, so that no other waits for it. All processes enter it.
+
+        Contexts can be nested, and only the outermost one has an effect.
+
+        Args:
+            committed: Put the run's newest merged parameters into the model, and restore the node's own afterwards.
+
+        Yields:
+            The run's step of the merged parameters, as :meth:`global_model` gives it, or None.
+        """
+        self._evaluation_depth += 1
+        is_outermost = self._evaluation_depth == 1
+        try:
+            yield self._processes.run(lambda: self._enter_evaluation(committed)) if is_outermost else None
+        except BaseException:
+            # Several processes can restore the model only together, and the others may not have failed. Then abort()
+            # restores it.
+            if is_outermost and self._processes.size == 1:
+                self._evaluation_stack.close()
+            raise
+        else:
+            if is_outermost:
+                self._processes.run(self._evaluation_stack.close)
+        finally:
+            self._evaluation_depth -= 1
+
+    def _enter_evaluation(self, committed: bool) -> int | None:
+        """On the leader, pause the node, and load the merged parameters if ``committed`` is set.
+
+        Without a participant, they come from the mailbox. Closing ``_evaluation_stack`` undoes all that.
+
+        Returns:
+            The run's step of the merged parameters, if a joined node has loaded them. Otherwise None.
+        """
+        if self._participant is not None:
+            if self._participant.is_joined:
+                context = self._participant.global_model() if committed else self._participant.pause()
+                return self._evaluation_stack.enter_context(context)
+        elif committed and self._load_merged is not None:
+            self._evaluation_stack.callback(backup_parameters(self._processes.model, ()))
+            self._load_merged(self._processes.model)
+        return None
+
+    def run_on_leader(self, work: Callable[[Participant], T]) -> T:
+        """For plugins: call ``work`` on the first process, and return its result on all. All processes call this.
+
+        JSON must be able to hold the result. A :class:`GradientMailError` is raised on all processes, with the same
+        class where possible, and any other error as :class:`SessionFailed` on the others. Each call also refreshes the
+        properties that are copied from the first process.
+        """
+        self._is_open = True
+        if self._process_count == 1:
+            self._status = self._get_participant()
+            only_result = work(self._status)
+            self._note_batch()
+            return only_result
+
+        status = cast(_Status, self._status)
+        leader_errors: list[GradientMailError] = []
+
+        def run() -> tuple[T | None, tuple[str, str, str] | None, dict[str, Any]]:
+            """Return the result, the class name, cause and remedy of an error, and the properties that have changed."""
+            leader = self._get_participant()
+            result = None
+            failure = None
+            try:
+                result = work(leader)
+            except GradientMailError as error:
+                leader_errors.append(error)
+                failure = type(error).__name__, error.cause, error.remedy
+            return result, failure, status.find_changes(leader)
+
+        result, failure, changes = self._processes.run(run)
+        self._status = replace(status, **changes)
+        self._note_batch()
+        if leader_errors:
+            raise leader_errors[0]
+        if failure is not None:
+            class_name, cause, remedy = failure
+            raise getattr(errors, class_name, SessionFailed)(cause, remedy)
+        return cast(T, result)
+
+    def _note_batch(self) -> None:
+        """Keep the node's share and part of the global batch, so that they don't change within a step."""
+        self.batch_share = self._status.batch_size
+        part = self._status.batch_part
+        self.batch_part = BatchPart(tuple(part[0]), part[1]) if part else None  # other processes get lists
+
+    def _ask_in_run(self, work: Callable[[Participant], T]) -> T:
+        """Call :meth:`run_on_leader`. Processes that aren't in the run can't communicate, so they raise an error."""
+        if self._process_count > 1:
+            self._check_joined()
+        return self.run_on_leader(work)
+
+    def _get_participant(self) -> Participant:
+        """On the leader, return the participant, which is created at the first call."""
+        if self._participant is None:
+            self._participant = self._open_participant(self._processes.model)
+        return self._participant
+
+    def reach_job(self) -> OnLeader:
+        """For plugins: return a function that calls its argument with the leader's :class:`SessionJob`.
+
+        All processes call it together, and get the result. It stays bound to the job of the current run.
+        """
+        job = cast(SessionJob, self._participant and self._participant.get_job())  # only the leader uses it
+        return lambda work: self._processes.run(lambda: work(job))
+
+    @property
+    def participant(self) -> Participant | None:
+        """For plugins: the node's part in the run. None except on the first process, and before that needs it."""
+        return self._participant
+
+    @property
+    def is_leader(self) -> bool:
+        """For plugins: whether this is the node's first process."""
+        return self._processes.is_leader
+
+    @property
+    def was_alone(self) -> bool:
+        """For plugins: whether this is a node of one process that has trained, and has seen no other node."""
+        participant = self._participant
+        return self._process_count == 1 and self._steps > 0 and participant is not None and participant.was_alone

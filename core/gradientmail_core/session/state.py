@@ -8,7 +8,7 @@ from gradientmail_core.session.runtime.training_thread import Waiting
 
 
 class SessionState:
-    """How far a session has got. The :class:`Session` and its :class:`Exit` share this object.
+    """How far a session has got. The :class:`Participant` and its :class:`Exit` share this object.
 
     Attributes:
         waiting: The training thread's link to the engine thread. Set when the session begins to join.

@@ -310,7 +310,7 @@ def test_rent_ends_only_after_a_finished_job(user):
 def test_spare_host_leaves_and_this_computer_stays(lab, user):
     host = lab.add("gpu")
     # When a node is unneeded is tested on virtual time, with the job's pace.
-    emit = "session.step()\n        session._host.emit(gm.events.NodeUnneeded(session.node))"
+    emit = "session.step()\n        session.participant._host.emit(gm.events.NodeUnneeded(session.node))"
     user.write("train.py", (user.project / "train.py").read_text().replace("session.step()", emit))
     user.hold()
     command = user.run("--on", "gpu", *PYTHON, "--leave-if-spare", "--when-done", "touch done", *TRAIN)
@@ -325,7 +325,7 @@ LAGGING_SPARE_HOST = """
     if session.node.startswith("gpu"):
         if os.environ["HAS_TASK"] == "True":
             assert gm.is_first("upload", mailbox=session.mailbox_url)
-        session._host.emit(gm.events.TooManyNodes(2, (session.node,), 100, 20.0))
+        session.participant._host.emit(gm.events.TooManyNodes(2, (session.node,), 100, 20.0))
         while os.path.exists("slow"):
             time.sleep(0.1)
     for sample in"""

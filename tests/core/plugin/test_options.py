@@ -35,7 +35,7 @@ def test_secret_is_not_in_a_repr(tmp_path):
 def test_session_is_that_of_the_current_stage(tmp_path):
     options = make_options(mailbox=tmp_path)
     options.stages.advance(10)
-    assert "/stage-1-" in options.make_session(TorchModel(torch.nn.Linear(1, 1)), "a", None).mailbox_url
+    assert "/stage-1-" in options.make_participant(TorchModel(torch.nn.Linear(1, 1)), "a", None).mailbox_url
 
 
 @pytest.mark.parametrize(("name", "value"), [("tokens", 512), ("max_batch_size", 0), ("evaluate", "both")])

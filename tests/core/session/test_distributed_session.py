@@ -14,7 +14,6 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, WaitTimeout
 from gradientmail_core.session import Session
 from gradientmail_core.session.admin.download import download_model
-from gradientmail_core.session.distributed_session import DistributedSession
 from tests.forked_python import ForkedPython
 
 pytestmark = pytest.mark.timeout(300)
@@ -56,7 +55,7 @@ def train(folder: Path) -> dict[str, object]:
         timeout = name_error(lambda: session.barrier("b", 2, timeout=0.1))
         state, rank = bool(session.state_dict()), session.rank
     return {
-        "is_distributed": isinstance(session, DistributedSession),
+        "is_distributed": session._process_count == 2 and (session.participant is None) == (dist.get_rank() == 1),
         "early": early,
         "steps": steps,
         "during": during,
@@ -143,13 +142,6 @@ def test_missing_gradient_averaging_is_reported_once(found):
 
 def test_last_steps_are_merged_when_the_processes_end(found):
     assert found[0]["merged_at_exit"] == STEPS
-
-
-def test_every_public_member_is_overridden():
-    """Methods of :class:`Session` would use attributes that exist only on the first process."""
-    inherited = {"run", "split", "attach"}  # use only members that it overrides
-    public = {name for name in vars(Session) if not name.startswith("_")}
-    assert public - vars(DistributedSession).keys() == inherited
 
 
 def test_uninitialized_process_group_is_an_error(monkeypatch, tmp_path):

@@ -1,4 +1,6 @@
-"""A node's session on its first process and on the others, with a session that records its calls."""
+"""A trainer's session on its first process and on the others, with a participant that records its calls."""
+
+from functools import partial
 
 import pytest
 import torch
@@ -6,8 +8,10 @@ import torch
 from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.errors import ConfigurationError, RunMismatch
-from gradientmail_core.session import Session
-from gradientmail_core.session.node_session import NodeSession, SingleProcess, StepPlan
+from gradientmail_core.plugin.training import _load_saved
+from gradientmail_core.session import Session, load_latest
+from gradientmail_core.session.processes import SingleProcess
+from gradientmail_core.session.runtime.step_plan import StepPlan
 from tests.sessions import RecordingSession
 
 
@@ -29,7 +33,7 @@ class Follower(SingleProcess):
 
     size = 2  # type: ignore[misc]  # final in the base
     is_leader = False  # type: ignore[misc]  # final in the base
-    answer = (None, None)
+    answer = (None, None, {})
 
     def run(self, work):
         return self.answer
@@ -40,10 +44,10 @@ def make_model() -> TorchModel:
 
 
 def make_node(processes=SingleProcess, joined=True, **options):
-    """A node session, and the recording session inside."""
+    """A trainer's session, and the recording participant inside."""
     model = make_model()
     session = RecordingSession(model, options.pop("commits", None))
-    node = NodeSession(processes(model), lambda _: session, **options)
+    node = Session.for_trainer(processes(model), lambda _: session, **options)
     if joined:
         node.join()
     return node, session
@@ -53,25 +57,28 @@ def test_step_counts_all_samples_since_the_last():
     node, session = make_node(commits={2: 1.0})
     node.add_samples(3)
     node.add_samples(4)
-    assert not node.step()
-    node.add_samples(5)
-    assert node.step(1)
+    assert not node.count_step()
+    node.add_samples(6)
+    assert node.count_step()
     assert session.samples == [7, 6]
 
 
 def test_samples_of_all_processes_are_added_once():
     node, session = make_node(LeaderOfTwo)
-    node.step(3)
-    node.step(3, is_total=True)
+    for is_total in (False, True):
+        node.add_samples(3)
+        node.count_step(is_total=is_total)
     assert session.samples == [13, 3]
 
 
 def test_no_step_while_the_process_is_stopping():
     stopping = []
     node, session = make_node(is_stopping=lambda: bool(stopping))
-    node.step(1)
+    node.add_samples(1)
+    node.count_step()
     stopping.append(True)
-    assert not node.step(1)
+    node.add_samples(1)
+    assert not node.count_step()
     assert session.samples == [1]
 
 
@@ -82,14 +89,15 @@ def test_batch_share_is_updated_by_join_and_step():
     node.join()
     shares = [node.batch_share]
     for _ in range(2):
-        node.step()
+        node.count_step()
         shares.append(node.batch_share)
     assert shares == [8, 8, 3]
 
 
 def test_join_continues_from_saved_state():
     node, session = make_node(joined=False)
-    node.join({"steps": 3})
+    _load_saved({"steps": 3}, session)
+    node.join()
     assert session.loaded == {"steps": 3}
 
 
@@ -100,7 +108,8 @@ def test_invalid_saved_state_is_ignored_with_a_warning(caplog):
         raise ConfigurationError("It is invalid.", "Pass another one.")
 
     session.load_state_dict = refuse
-    node.join({"steps": "many"})
+    _load_saved({"steps": "many"}, session)
+    node.join()
     assert session.names == ["join"]
     assert "without the state in the checkpoint: It is invalid." in caplog.text
 
@@ -114,18 +123,18 @@ def test_session_that_is_joined_already_can_be_used():
 
 def test_follower_learns_results_from_the_leader():
     node, session = make_node(Follower, joined=False)
-    Follower.answer = (None, 6)
+    Follower.answer = (None, None, {"batch_size": 6})
     node.join()
     assert node.batch_share == 6
-    Follower.answer = ([True, True], 5)
-    assert node.step() and node.must_stop
+    Follower.answer = ([True, True], None, {"batch_size": 5})
+    assert node.count_step() and node.must_stop
     assert node.batch_share == 5
-    Follower.answer = (None, 5)
+    Follower.answer = (None, None, {})
     with node.evaluation(committed=True):
         pass
     node.close()
     node.abort("failed")
-    assert not node.is_leader and node.session is None
+    assert not node.is_leader and node.participant is None
     assert node.metrics() == {} and node.state_dict() == {}
     assert session.calls == []
 
@@ -195,12 +204,14 @@ def test_evaluation_without_joining_loads_the_newest_commit(tmp_path):
     with Session(trained, mailbox=url, algorithm=DiLoCo(sync_every=1, fragments=1)) as session:
         session.step(1)
     own = model.module.weight.detach().clone()
-    node = NodeSession(SingleProcess(model), RecordingSession, mailbox=url)
+    node = Session.for_trainer(SingleProcess(model), RecordingSession, load_merged=partial(load_latest, mailbox=url))
     with node.evaluation(committed=True):
         assert torch.equal(model.module.weight, trained.module.weight)
     assert torch.equal(model.module.weight, own)
     (tmp_path / "empty").mkdir()
-    node = NodeSession(SingleProcess(model), RecordingSession, mailbox=tmp_path / "empty")
+    node = Session.for_trainer(
+        SingleProcess(model), RecordingSession, load_merged=partial(load_latest, mailbox=tmp_path / "empty")
+    )
     with pytest.raises(RunMismatch), node.evaluation(committed=True):
         pass
 

@@ -296,7 +296,7 @@ def test_program_that_ends_in_the_middle_of_a_step_leaves_at_once() -> None:
         for _ in range(2):
             session.step()
     started_at = time.monotonic()
-    session._exit.leave_at_exit()
+    session.participant._exit.leave_at_exit()
     assert time.monotonic() - started_at < 5 and not session.merged_tokens
 
 
@@ -531,9 +531,10 @@ class KillableSession(gm.Session):
     """A session that can end as after SIGKILL, without writing anything more."""
 
     def kill(self) -> None:
-        assert self._state.waiting is not None and self._engine is not None
-        self._state.waiting.loop.run(self._engine.stop())
-        self._exit._shut_down()
+        participant = self.participant
+        assert participant is not None and participant._state.waiting is not None
+        participant._state.waiting.loop.run(participant._engine.stop())
+        participant._exit._shut_down()
 
 
 def save_checkpoint(session: gm.Session, module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:

@@ -1,6 +1,5 @@
 """Without a mailbox or hosts, a script's lines do nothing."""
 
-import inspect
 import itertools
 import threading
 
@@ -9,9 +8,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from gradientmail_core import ConfigurationError, Session, is_first
-from gradientmail_core.session import unshared_session
 from gradientmail_core.session.loop.split_data import SplitData
-from gradientmail_core.session.unshared_session import UnsharedSession
+from gradientmail_core.session.session import _announce_training_alone
 from gradientmail_core.tools.sim.node import ToyModel
 
 
@@ -39,7 +37,7 @@ def train(*, is_edited):
 
 
 def test_edited_script_trains_bit_for_bit_as_before_and_says_so_once(tmp_path, capsys, caplog):
-    unshared_session._announce.cache_clear()
+    _announce_training_alone.cache_clear()
     threads = threading.active_count()
 
     for _ in range(2):
@@ -99,10 +97,10 @@ def test_evaluations_stop_the_loop_and_keep_the_best_model():
 
 
 def test_every_public_name_of_a_session_and_its_loader_is_there():
-    loader = Session(ToyModel()).join().split("ab", epochs=1)
-    inherited = {name for name in vars(Session) if name[0] != "_"} - vars(UnsharedSession).keys()
+    session = Session(ToyModel()).join()
+    loader = session.split("ab", epochs=1)
 
-    assert {name for name in inherited if f"def {name}(" in inspect.getsource(Session)} == {"run"}  # calls the others
+    assert [name for name in vars(Session) if name[0] != "_" and not hasattr(session, name)] == []
     assert [name for name in vars(SplitData) if name[0] != "_" and not hasattr(loader, name)] == []
 
 

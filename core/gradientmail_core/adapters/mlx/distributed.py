@@ -37,7 +37,7 @@ A flag for each tensor follows.
 class MlxProcesses:
     """Makes the ranks of an ``mlx.core.distributed`` group act as one node, which rank 0 (the *leader*) represents.
 
-    It implements ``session.node_session.NodeProcesses``. Each rank creates one, and uses it on its training thread.
+    It implements ``session.processes.NodeProcesses``. Each rank creates one, and uses it on its training thread.
     """
 
     def __init__(self, model: MlxModel, group: mx.distributed.Group) -> None:

@@ -102,7 +102,7 @@ class _Command(enum.IntEnum):
 class TorchProcesses:
     """Makes the ranks of a ``torch.distributed`` job act as one node, which rank 0 (the *leader*) represents.
 
-    It implements ``session.node_session.NodeProcesses``. Each rank creates one, and uses it on its training thread.
+    It implements ``session.processes.NodeProcesses``. Each rank creates one, and uses it on its training thread.
     That creates a process group, so all ranks must do it together.
 
     Args:

@@ -13,7 +13,7 @@ from gradientmail_core.tools.sim.node import ToyModel
 def open_driver(session, earlier=NO_STEPS, position=0, **options):
     driver = Driver(**options)
     plan = JobPlan(Job(5), SequenceSource("abcde", 1), (), position)
-    driver.open(lambda work: work(session._get_job()), plan, earlier)
+    driver.open(lambda work: work(session.participant.get_job()), plan, earlier)
     return driver
 
 
@@ -74,7 +74,7 @@ def test_later_trainings_keep_their_momentum_after_a_step_that_never_ended(end, 
     optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["betas"][0]))
     with Session(ToyModel(), mailbox=tmp_path, split_work=True) as session:
         batches = iter(session.split("abcde", epochs=1))
-        session._get_job().share.stride = 2
+        session.participant.get_job().share.stride = 2
         next(batches)
         optimizer.step()
         {"break": batches.close, "abort": session.abort, "close": session.close}[end]()

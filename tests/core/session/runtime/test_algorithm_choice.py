@@ -38,7 +38,7 @@ def train(mailbox, steps=3, **options):
         for _ in range(steps):
             model._flat -= 1e-3
             session.step(8)
-        return session._engine.settings, seen
+        return session.participant._engine.settings, seen
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
@@ -85,7 +85,7 @@ def test_joiner_resumes_from_its_checkpoint_of_a_gossip_run(tmp_path):
     session = gm.Session(ToyModel(), mailbox=tmp_path)
     session.load_state_dict(state)
     with session:
-        assert session._engine.settings.sync_every == 2
+        assert session.participant._engine.settings.sync_every == 2
 
 
 @pytest.mark.parametrize(
@@ -176,19 +176,20 @@ def test_plugin_takes_the_algorithm_of_the_run(tmp_path, monkeypatch, trainer, n
 
 @pytest.mark.parametrize("name", ["noloco", "standard"])
 def test_plugin_begins_its_next_stage_with_the_algorithm_that_it_has_taken(tmp_path, name):
-    from gradientmail_core.session.node_session import NodeSession, SingleProcess
+    from gradientmail_core import Session
+    from gradientmail_core.session.processes import SingleProcess
     from gradientmail_hf import GradientMailCallback
 
     first, _ = train(tmp_path, algorithm=ALGORITHMS[name]())
     options, model = GradientMailCallback(tmp_path, split_work=False), ToyModel()
-    node = NodeSession(SingleProcess(model), lambda model: options.make_session(model, "b", None))
+    node = Session.for_trainer(SingleProcess(model), lambda model: options.make_participant(model, "b", None))
     node.join()
-    options.stages.adopted_algorithm = node.find_adopted_algorithm(options.algorithm)
+    options.stages.adopted_algorithm = node.participant.find_adopted_algorithm(options.algorithm)
     node.close()
     options.stages.advance(0)
-    with options.make_session(model, "b", None) as session:
+    with Session.for_trainer(SingleProcess(model), lambda model: options.make_participant(model, "b", None)) as session:
         assert session.mailbox_url != tmp_path.as_uri()
-        assert session._engine.settings.shared_settings() == first.shared_settings()
+        assert session.participant._engine.settings.shared_settings() == first.shared_settings()
 
 
 RECIPE = {"fragments": 1, "in_flight": 1, "overlap_steps": 0, "merge": gm.WeightedMean(), "quorum_size": 2}

@@ -25,10 +25,10 @@ def test_shuffling_before_the_first_step_is_noticed(has_own_seed, caplog):
         while len(keys := [entry.key async for entry in mailbox.list("barriers/")]) < 2 or not (
             has_own_seed or "same batches" in caplog.text
         ):
-            await session._host.clock.sleep(0.02)
+            await session.participant._host.clock.sleep(0.02)
         return {key.split("/")[1] for key in keys}
 
-    names = session._state.waiting.run(session._host.clock.within(30, wait_for_arrivals()))
+    names = session.participant._state.waiting.run(session.participant._host.clock.within(30, wait_for_arrivals()))
     for session, _ in sessions:
         session.abort()
     assert len(names) == 1 + has_own_seed

@@ -57,11 +57,8 @@ class LoopProbes:
             "gradientmail_core.session.driver.job_data": self._watch_job_data,
             "gradientmail_core.session.loop.loop_state": self._watch_validations,
             "gradientmail_core.session.session": lambda module: self._watch_split(module.Session),
-            "gradientmail_core.session.unshared_session": lambda module: self._watch_split(module.UnsharedSession),
             "gradientmail_core.session.loop.unshared_data": self._watch_unshared_data,
-            "gradientmail_core.session.distributed_session": lambda module: self._watch_session(
-                module.DistributedSession
-            ),
+            "gradientmail_core.session.participant": lambda module: self._watch_session(module.Participant),
         }
 
     @property
@@ -271,7 +268,7 @@ class LoopProbes:
                     self._end()
 
     def _watch_split(self, cls: type) -> None:
-        """Patch a session class, so that a loop over its ``split`` logs its start, evaluations, early stop and end."""
+        """Patch ``Session``, so that a loop over its ``split`` logs its start, evaluations, early stop and end."""
         recorder = self._recorder
         self._watch_session(cls)
 
@@ -281,7 +278,7 @@ class LoopProbes:
             loop = original_fn(session, data, *args, **kwargs)
             self._split_options = kwargs
             self._split_pid = os.getpid()
-            if cls.__name__ != "UnsharedSession":
+            if session._has_run:
                 self._begin(loop, getattr(loop._adapter, "module", session.model))
             else:  # only a session with a run closes itself when the program ends
                 self._begin(loop, session._module)
@@ -330,7 +327,7 @@ class LoopProbes:
             return original_fn(module, state)
 
     def _watch_session(self, cls: type) -> None:
-        """Patch a session class, so that closing it, or creating another, logs the end of a loop over ``split``.
+        """Patch ``Session`` or ``Participant``, so that closing one, or creating another, logs the end of a loop.
 
         In a still run, creating a session also shrinks the initial weights.
         """
@@ -349,7 +346,7 @@ class LoopProbes:
             loop = self._loop
             if not _is_split_loop(loop):
                 return original_fn(*args, **kwargs)  # type: ignore[no-any-return]
-            self._loop = None  # a session of several processes closes another one inside
+            self._loop = None  # a session closes its participant
             original_fn(*args, **kwargs)
             self._loop = loop
             return self._end(is_early=loop.is_stopped)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import os
 import re
-import sys
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -33,7 +32,8 @@ class Redirects:
             "pytorch_lightning": self._redirect_lightning,
             "huggingface_hub.hf_api": _mute_hub,
             "gradientmail_core.mailbox.factory": lambda module: around(module, "clean_address")(self._redirect_mailbox),
-            "gradientmail_core.session.session": self._redirect_session,
+            "gradientmail_core.session.participant": self._redirect_participant,
+            "gradientmail_core.session.session": self._unshare_sessions,
         }
 
     def _redirect_path(self, path: Any) -> Any:
@@ -68,12 +68,18 @@ class Redirects:
         around(module.Trainer, "__init__")(functools.partial(create, "default_root_dir"))
         around(module.callbacks.ModelCheckpoint, "__init__")(functools.partial(create, "dirpath"))
 
-    def _redirect_session(self, module: Any) -> None:
-        """Patch the session's module to refuse a mailbox outside of the comparison, and not to warn of its variable."""
+    def _redirect_participant(self, module: Any) -> None:
+        """Patch that module to refuse a mailbox outside of the comparison, and not to warn of its variable."""
         around(module, "resolve_mailbox")(self._check_mailbox)
         module.find_overridden_run = lambda *_: []  # the comparison has set that variable, not the user
+
+    def _unshare_sessions(self, module: Any) -> None:
+        """In a stock run, make each ``Session`` of the script do nothing, even if it names a mailbox or hosts.
+
+        A plugin's session, and one with ranks or remote checkpoints, can't do without a run. It becomes its only node.
+        """
         if not self._orders.is_shared:
-            _unshare_sessions(module.Session)
+            module._needs_run = lambda given: given["ranks"] is not None or given["remote_checkpoint"] is not None
 
     def _redirect_mailbox(self, original_fn: Any, url: Any) -> str:
         """Map a mailbox's URL to a folder of the comparison, the same on all machines. Wraps ``clean_address``."""
@@ -88,25 +94,6 @@ class Redirects:
         if "/".join(self._recorder.fleet.parts[-2:]) not in mailbox.url:
             self._recorder.stop("The script makes its own Mailbox object, which can't be redirected. Pass a URL.")
         return mailbox
-
-
-def _unshare_sessions(session_class: Any) -> None:
-    """Make each ``Session`` that the script creates do nothing, even if it names a mailbox or hosts.
-
-    A plugin's session, and one with ranks or remote checkpoints, can't do without a run. It becomes its only node.
-    """
-    original_fn = session_class.__new__
-
-    def create(cls: Any, model: object, **options: object) -> Any:
-        is_ours = str(sys._getframe(1).f_globals.get("__name__")).startswith("gradientmail_")
-        needs_run = any(options.get(name) is not None for name in ("ranks", "remote_checkpoint"))
-        if cls is session_class and not is_ours and not needs_run:
-            from gradientmail_core.session.unshared_session import UnsharedSession
-
-            return object.__new__(UnsharedSession)
-        return original_fn(cls, model, **options)
-
-    session_class.__new__ = staticmethod(create)
 
 
 def _mute_hub(module: Any) -> None:

@@ -26,7 +26,7 @@ class RunProbes:
         self.changes: dict[str, Callable[[Any], None]] = {
             # Machines are held while the late one starts. If that looked like a hang, it would repeat their steps.
             "gradientmail_core.job.lateness": lambda module: setattr(module, "LEAST_PATIENCE", float("inf")),
-            "gradientmail_core.session.session": self._watch_session,
+            "gradientmail_core.session.participant": self._watch_session,
             "gradientmail_core.session.driver.driver": self._watch_steps,
             "gradientmail_core.session.driver.admission": self._watch_admission,
             "gradientmail_core.sinks.console_messages": self._watch_messages,
@@ -35,10 +35,10 @@ class RunProbes:
         }
 
     def _watch_session(self, module: Any) -> None:
-        """Patch ``Session`` to wait for the comparison's nodes, to prefer speed by default, and to log its join."""
+        """Patch ``Participant`` to wait for the comparison's nodes, to prefer speed by default, and to log its join."""
         recorder = self._recorder
 
-        @around(module.Session, "__init__")
+        @around(module.Participant, "__init__")
         def create(original_fn: Any, *args: Any, **options: Any) -> None:
             nodes_before, nodes_after = recorder.orders.nodes
             options["min_nodes"] = nodes_after if (recorder.fleet / CALLED).exists() else nodes_before
@@ -46,7 +46,7 @@ class RunProbes:
             options["algorithm"] = options.get("algorithm") or default
             original_fn(*args, **options)
 
-        @around(module.Session, "join")
+        @around(module.Participant, "join")
         def join(original_fn: Any, session: Any) -> Any:
             joined = original_fn(session)
             recorder.note("join")
