@@ -9,7 +9,7 @@ checkpoint, which a last merge would overwrite. So the node leaves at the first 
 The callback only passes the Trainer's events on:
 
 * :class:`TrainerRun` joins the run, counts the steps and leaves.
-* :class:`SharedJob` (with ``split_work``) or :class:`SeparateSteps` (without) decides which steps this node trains.
+* :class:`TrainerJob` (with ``split_work``) or :class:`SeparateSteps` (without) decides which steps this node trains.
 * :class:`TrainerPatches` wraps methods of the trainer where there is no event, such as for an exception.
 """
 
@@ -24,6 +24,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from gradientmail_core import ConfigurationError, Mailbox
 from gradientmail_core.adapters.torch.distributed import ask_leader
+from gradientmail_core.adapters.torch.start_hooks import StartHooks
 from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback
@@ -38,9 +39,10 @@ from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_hf import console, internals
 from gradientmail_hf.completions import warn_if_base_drifts
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
+from gradientmail_hf.script_hooks import find_start_hooks
 from gradientmail_hf.separate_steps import SeparateSteps
-from gradientmail_hf.shared_job import SharedJob
-from gradientmail_hf.trainer_access import check_not_searching, check_trainer
+from gradientmail_hf.split_work import TrainerJob
+from gradientmail_hf.trainer_access import check_not_searching, check_splittable, check_trainer, logger
 from gradientmail_hf.trainer_patches import TrainerPatches
 from gradientmail_hf.trainer_run import TokenCounter, TrainerRun
 from gradientmail_hf.training_mode import TrainingMode
@@ -94,7 +96,6 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         self._started_at = 0.0
         self._training = Training(self)
         self._run = TrainerRun(self._training, tokens)
-        self._mode = TrainingMode(self._run)
         self._patched_trainers: weakref.WeakSet[Trainer] = weakref.WeakSet()
 
         # Chat templates must write the same date on all machines, and TRL applies them before any event.
@@ -115,7 +116,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         if trainer not in self._patched_trainers:
             self.follow_stored_run(partial(ask_leader, trainer.args.world_size))
             self._patched_trainers.add(trainer)
-            TrainerPatches(self._run, lambda: self._mode).install(trainer, self)
+            TrainerPatches(self._run).install(trainer, self)
 
     def on_init_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
@@ -131,7 +132,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         """Join the run. The trainer has restored its checkpoint by now, and hasn't read a batch yet."""
         # auto_find_batch_size starts again without an end, and so does a notebook whose cell was interrupted.
         self._run.abort("a new training started")
-        self._mode = TrainingMode(self._run)
+        self._run.mode = TrainingMode()
 
         caller = internals.find_caller(self)
         if caller is None:
@@ -146,12 +147,12 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
             return
 
         try:
-            self._mode = self._join(caller.trainer, kwargs, caller.checkpoint)
+            self._run.mode = self._join(caller.trainer, kwargs, caller.checkpoint)
             if state.global_step >= state.max_steps:
                 control.should_training_stop = True
-                if not self._mode.shares_evaluations:  # the other callbacks aren't ready for the results
+                if not self._run.mode.shares_evaluations:  # the other callbacks aren't ready for the results
                     self._run.leave()
-            self._mode.on_train_begin(state)
+            self._run.mode.on_train_begin(state)
         except BaseException as error:
             self._run.abort(f"{type(error).__name__} while joining")
             raise
@@ -163,23 +164,23 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         if self._run.access is None:
             return
         self._run.access.parts = kwargs
-        if self._mode.has_short_epoch:
+        if self._run.mode.has_short_epoch:
             self._training.continue_unshared()
-            self._mode = SeparateSteps(self._run, self)
-        self._mode.on_epoch_begin()
+            self._run.mode = SeparateSteps(self._run, self)
+        self._run.mode.on_epoch_begin()
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """In a shared job, prepare the other callbacks for this event, so that they see each step once."""
-        self._mode.on_step_begin(state)
-        self._mode.prepare_callbacks("on_step_begin", control)
+        self._run.mode.on_step_begin(state)
+        self._run.mode.prepare_callbacks("on_step_begin", control)
 
     def on_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """In a shared job, prepare the other callbacks for this event, so that they see each step once."""
-        self._mode.prepare_callbacks("on_optimizer_step", control)
+        self._run.mode.prepare_callbacks("on_optimizer_step", control)
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
@@ -187,26 +188,26 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         """Count the step, which may write merged parameters into the model. Leave the run after the last step."""
         if not self._run.is_joined:
             return
-        if not self._mode.is_following:
+        if not self._run.mode.is_following:
             self._run.finish_step(state, kwargs)
-        self._mode.prepare_callbacks("on_step_end", control)
-        self._mode.on_step_end(state, control, kwargs)
+        self._run.mode.prepare_callbacks("on_step_end", control)
+        self._run.mode.on_step_end(state, control, kwargs)
 
-        awaits_evaluation = self._mode.shares_evaluations and args.eval_strategy != "no"
-        if state.global_step >= state.max_steps and not awaits_evaluation and not self._mode.awaits_log:
+        awaits_evaluation = self._run.mode.shares_evaluations and args.eval_strategy != "no"
+        if state.global_step >= state.max_steps and not awaits_evaluation and not self._run.mode.awaits_log:
             self._run.leave()
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """Leave the run if this was the last epoch, unless an evaluation that the machines share is still due."""
-        self._mode.prepare_callbacks("on_epoch_end", control)
-        awaits_evaluation = self._mode.shares_evaluations and control.should_evaluate
-        awaits_log = self._mode.awaits_log and control.should_log
+        self._run.mode.prepare_callbacks("on_epoch_end", control)
+        awaits_evaluation = self._run.mode.shares_evaluations and control.should_evaluate
+        awaits_log = self._run.mode.awaits_log and control.should_log
         if control.should_training_stop and not awaits_evaluation and not awaits_log:
             self._run.leave()
         else:
-            self._mode.on_epoch_end()
+            self._run.mode.on_epoch_end()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object) -> None:
         """Report the training loss to ``gradientmail status``, and add the run's metrics to the trainer's logs."""
@@ -218,7 +219,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         """Write the node's position in the run and in its data into the checkpoint, as ``gradientmail.json``."""
         # The loop before transformers 5.3 shows its end too late for the best model.
         if not hasattr(self._run.trainer, internals.RUN_EPOCH):
-            self._mode.leave_if_stopped()
+            self._run.leave_if_stopped()
 
         session = self._training.node.participant if self._training.node is not None else None
         if session is None or not state.is_world_process_zero:
@@ -239,7 +240,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         """Leave the run if no earlier event has shown the end, and undo the changes that were made for the training."""
         self._run.leave()
         self._run.metrics.awaits_summary = False
-        self._mode.on_train_end()
+        self._run.mode.on_train_end()
         self._run.output_directory.release()
 
     def _join(self, trainer: Trainer, parts: Mapping[str, object], checkpoint: str | None) -> TrainingMode:
@@ -251,10 +252,11 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
             checkpoint: The directory from which it resumes, if any.
         """
         splits_work = self._training.splits_work
-        mode = SharedJob(self._run) if splits_work else SeparateSteps(self._run, self)
         internals.check_version(trainer, splits_work=splits_work)
         warn_if_base_drifts(trainer)
-        mode.check_trainer()
+        if splits_work:
+            check_splittable(trainer)
+            _warn_of_batch_search(trainer)
 
         self._started_at = time.time()
         progress = read_progress(Path(checkpoint)) if checkpoint is not None else None
@@ -262,8 +264,25 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         if progress is not None:
             self._node_name = self.node or resume_node_name(progress.node, self._node_name)
 
-        access = self._run.begin_training(parts, self, from_checkpoint=checkpoint is not None)
-        mode.before_join(access, self._node_name)
+        access = self._run.begin_training(
+            parts, self, partial(TrainerJob, self._run), from_checkpoint=checkpoint is not None
+        )
+        if splits_work:
+            self._run.output_directory.separate(trainer.args, self._node_name)
+            if self._run.train_begin_context is not None:
+                access.start_hooks = StartHooks(find_start_hooks(trainer), "on_train_begin", trainer.state.global_step)
         self._run.join(self._node_name, progress, from_checkpoint=checkpoint is not None)
+        job = self._training.job
+        mode = job if isinstance(job, TrainerJob) else SeparateSteps(self._run, self)
         mode.after_join(access, self._node_name, progress)
         return mode
+
+
+def _warn_of_batch_search(trainer: Trainer) -> None:
+    """Warn if the trainer may try a smaller batch size, which a shared job refuses."""
+    if trainer.args.auto_find_batch_size and trainer.state.is_world_process_zero:
+        logger.warning(
+            "GradientMail: auto_find_batch_size doesn't work with split_work. All machines need the batch "
+            "size that the job began with, so the run refuses this one if it tries a smaller one after "
+            "running out of memory. Set a per_device_train_batch_size that fits on every machine."
+        )

@@ -27,7 +27,8 @@ class SeparateSteps(TrainingMode):
     """
 
     def __init__(self, run: TrainerRun, options: TrainerOptions) -> None:
-        super().__init__(run)
+        self._run = run
+        self._training = run.training
         self._options = options
         self._fast_forward: late_join.FastForward | None = None
         """Where the trainer continues after a late join or a remote checkpoint. None if it wasn't moved."""

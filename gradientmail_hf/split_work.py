@@ -10,20 +10,21 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from accelerate.utils import broadcast_object_list
 from torch import Tensor
-from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core.adapters.data.loader_source import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch.lr_schedules import TrainerSchedules
 from gradientmail_core.adapters.torch.trainer_profile import profile_trainer
 from gradientmail_core.job.position import AwaitedSteps
-from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Jump, Saving, Train, Training
+from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Jump, Saving, Train
 from gradientmail_core.plugin.attributes import replacing
+from gradientmail_core.plugin.memory_shortage import report_shortage
 from gradientmail_core.plugin.own_sums import OwnSums
-from gradientmail_core.plugin.torch import TorchAccess, check_schedules
+from gradientmail_core.plugin.torch import check_schedules
 from gradientmail_hf.completions import Completions
 from gradientmail_hf.evaluations import TrainerEvaluator
 from gradientmail_hf.internals import (
@@ -33,9 +34,11 @@ from gradientmail_hf.internals import (
     get_loss_sum,
     load_random_state,
     log_evaluate_and_save,
+    set_template_clock,
     start_averages_at,
 )
 from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
+from gradientmail_hf.local_checkpoint_file import Progress
 from gradientmail_hf.script_hooks import (
     ScriptHooks,
     evaluates_in_epoch_hook,
@@ -46,34 +49,38 @@ from gradientmail_hf.script_hooks import (
 )
 from gradientmail_hf.small_batches import SmallBatches
 from gradientmail_hf.step_fit import find_shapes
+from gradientmail_hf.trainer_access import HfAccess
 from gradientmail_hf.trainer_log import TrainerLog
+from gradientmail_hf.trainer_run import TrainerRun
+from gradientmail_hf.training_mode import TrainingMode
 
 _SUM_REMEDY: Final = "Divide such a sum by a count of the same steps, or pass each step's value to the trainer's log()."
 
 
-class TrainerJob(JobLoop):
+class TrainerJob(JobLoop, TrainingMode):
     """Gives a ``Trainer`` the batches of this node's steps in a shared job, and keeps its counters at the job's step.
 
     For each step that another node has trained, it runs the trainer's schedule and callbacks without training. The
-    core's ``Training`` creates it when the node joins, and sets the ``driver`` that says what comes next. All methods
-    run on the training thread.
+    core's ``Training`` creates it when the node joins, and sets the ``driver`` that says what comes next. From then on
+    it gets the trainer's events. All methods run on the training thread.
 
     Args:
-        trainer: The trainer that is about to train.
-        parts: The keyword arguments of its events: model, optimizer, loader and so on.
-        access: Describes the trainer to the core.
-        training: The core's part of this training.
+        run: Joins and leaves the run for the trainer that is about to train.
+        access: Describes that trainer to the core.
     """
 
     evaluator: TrainerEvaluator
     log: TrainerLog
 
-    def __init__(self, trainer: Trainer, parts: Mapping[str, object], access: TorchAccess, training: Training) -> None:
+    def __init__(self, run: TrainerRun, access: HfAccess) -> None:
+        trainer = run.get_trainer()
+        parts = access.parts
+        self._run = run
         self._loader = cast("Iterable[object]", parts["train_dataloader"])
         self._trainer = trainer
         self._parts = parts
         self._access = access
-        self._training = training
+        self._training = run.training
 
         state = trainer.state
         self._own_shape, self._job_shape = find_shapes(trainer, self._loader)
@@ -154,12 +161,99 @@ class TrainerJob(JobLoop):
         """Return the class names of the script's own callbacks, and of its trainer if that evaluates in its own way."""
         return find_script_hooks(self._trainer)
 
-    def hold_for_epoch_hook(self) -> None:
+    @property
+    def shares_evaluations(self) -> bool:
+        """Whether the nodes make their evaluations together, instead of each evaluating by itself."""
+        return self.driver.evaluations is not None
+
+    @property
+    def awaits_log(self) -> bool:
+        """Whether the trainer is about to log something that the other nodes need, so that this one must stay."""
+        return self._trainer.control.should_log or self._trainer.args.logging_strategy == "epoch"
+
+    def after_join(self, access: HfAccess, node_name: str, progress: Progress | None) -> None:
+        """Ask the run which of the script's weight copies are averages."""
+        self.log.repeats_results = self.evaluator.trusts_script
+        access.start_hooks.load_averages(self.driver.state)
+
+    def prepare_callbacks(self, hook: str, control: TrainerControl) -> None:
+        """Prepare the other callbacks for the event ``hook``, so that they see each step of the job once.
+
+        If an evaluation is due and the script has hooks of its own, first load the model that all nodes evaluate,
+        because such a hook may swap other weights in for the evaluation.
+        """
+        if self._training.node is None:
+            return
+        self.hooks.release()
+
+        evaluations = self.driver.evaluations
+        if hook == "on_step_end":
+            self.log.repeat_requests(control)
+        is_evaluation_due = hook.endswith("end") and control.should_evaluate
+        if is_evaluation_due and evaluations is not None and evaluations.find_script_hooks():
+            evaluations.hold(self.driver.position)
+        self.hooks.prepare(hook, is_followed=self.is_following)
+
+    def on_train_begin(self, state: TrainerState) -> None:
+        """Show the script's initial weights to its ``on_train_begin`` hooks, even if the job has moved on."""
+        context = self._run.train_begin_context
+        if context is not None:
+            context.enter_context(self._access.start_hooks.running(self._access.adapter, state.global_step))
+
+    def on_epoch_begin(self) -> None:
+        """Give the model its own weights back, if it still holds those of an evaluation."""
+        if self.driver.evaluations is not None:
+            self.driver.evaluations.release()
+
+    def on_step_begin(self, state: TrainerState) -> None:
+        """Tell the run which of the script's copies of the weights have begun to change, and so are moving averages."""
+        if self._run.is_joined:
+            self._run.restart_token_count(state)
+            self._access.start_hooks.watch_copies(self.driver.state, state.global_step)
+
+    def on_epoch_end(self) -> None:
         """If a callback evaluates after this epoch, load the model that all machines evaluate, until the next step."""
+        if self._training.node is None:
+            return
         evaluations = self.driver.evaluations
         if evaluations is not None and evaluates_in_epoch_hook(self._trainer) and evaluations.find_script_hooks():
             # The callback evaluates by itself, so the job gets an evaluation without metrics.
             self.evaluator.offer(evaluations, dict, is_start=False)
+
+    def on_train_end(self) -> None:
+        """Show the step of an early stop, whose model this is, and let chat templates use the system's date."""
+        if self.driver.stop_step is not None:
+            self._move_counters(self.driver.stop_step)
+        set_template_clock(None)
+
+    def pass_log(self, original: Method, control: TrainerControl, logs: dict[str, Any]) -> object:
+        """Give ``logs`` to the callbacks that need them now. The others get the job's entry for them later."""
+        if self._run.metrics.awaits_summary and "train_loss" in logs:
+            return self.log.pass_summary(partial(original, control), logs)
+        is_evaluation = self._run.is_evaluating or self.evaluator.is_running
+        return self.log.pass_log(partial(original, control), logs, is_evaluation=is_evaluation)
+
+    def before_batch(self) -> None:
+        """If the script's training step waits for a ``global_step`` that another node has trained, show it that one."""
+        if self._training.node is not None:
+            self.hooks.show_missed()
+
+    def run_due_evaluation(self, evaluate: Callable[[], object], *, is_start: bool) -> object:
+        """Let the job decide whether this node makes an evaluation that the trainer's loop asks for.
+
+        Returns:
+            The metrics, or None if this node doesn't evaluate now.
+        """
+        evaluations = self.driver.evaluations
+        if evaluations is None or self.evaluator.is_running:
+            return evaluate()
+        if self._training.node is None:  # it has left with all results, and a further one would be only this node's
+            return None
+        return self.evaluator.offer(evaluations, evaluate, is_start=is_start)
+
+    def note_failure(self, error: BaseException) -> None:
+        """If the trainer has run out of memory, tell the launcher with which batches."""
+        report_shortage(error, "training", self.small_batches.batch)
 
     def close(self) -> None:
         """Undo the changes to the trainer and its callbacks, and release the loader's workers."""
@@ -168,19 +262,20 @@ class TrainerJob(JobLoop):
         self.hooks.release()
         super().close()
 
-    def run_epoch(self, original_run_epoch: Method, arguments: Mapping[str, object]) -> None:
+    def run_epoch(self, original: Method, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
         """Train this node's steps until the job reaches the end of an epoch.
 
         Args:
-            original_run_epoch: The Trainer's ``_run_epoch``. It is called once for each step, with that step's batches.
-            arguments: The keyword arguments with which the Trainer has called that method.
+            original: The Trainer's ``_run_epoch``. It is called once for each step, with that step's batches.
+            args: Empty, because the Trainer passes only keywords.
+            kwargs: The keyword arguments with which the Trainer has called that method.
         """
         trainer = self._trainer
         handler = trainer.callback_handler
         end_epoch = handler.on_epoch_end
         has_ended = False
-        is_first_epoch = arguments["epoch"] == arguments["epochs_trained"]
-        checkpoint = arguments.get("resume_from_checkpoint") if is_first_epoch else None
+        is_first_epoch = kwargs["epoch"] == kwargs["epochs_trained"]
+        checkpoint = kwargs.get("resume_from_checkpoint") if is_first_epoch else None
 
         def end_step(args: TrainingArguments, state: TrainerState, control: TrainerControl) -> TrainerControl:
             """Replace ``on_epoch_end``, which the Trainer calls after each step here. Pass on only real ends."""
@@ -206,7 +301,7 @@ class TrainerJob(JobLoop):
                     "num_update_steps_per_epoch": 1,
                     "resume_from_checkpoint": None,
                 }
-                original_run_epoch(**{**arguments, **step_as_epoch})
+                original(**{**kwargs, **step_as_epoch})
         finally:
             del vars(handler)["on_epoch_end"]
 
@@ -283,7 +378,7 @@ class TrainerJob(JobLoop):
         self.is_following = False
         self.log.begin_own_step(turn.number, self.driver.position)
         self._sums.begin(is_followed=False)
-        self._loss = -get_loss_sum(self._trainer)  # finish_step adds the sum after the step
+        self._loss = -get_loss_sum(self._trainer)  # after_own_step adds the sum after the step
         self.hooks.shown_step = self.hooks.missed.begin_step(self.driver.position - 1)
         return batches
 
@@ -314,8 +409,8 @@ class TrainerJob(JobLoop):
             self._trainer.control.should_log = False
         log_evaluate_and_save(self._trainer, self.evaluator.ignored_keys, self._started_at, self._followed_rate)
 
-    def finish_step(self) -> None:
-        """End a step that this node has trained: keep its loss, correct the trainer's counters, and tell the job."""
+    def after_own_step(self) -> None:
+        """End a step that this node has trained: keep its loss, and correct the trainer's counters."""
         self._step_context.close()
         self._sums.end()
         self._loss = self._loss + get_loss_sum(self._trainer)
@@ -323,7 +418,6 @@ class TrainerJob(JobLoop):
         self._move_counters(self.driver.position)  # the Trainer has taken the step for a whole epoch
         if self.driver.position == self._position_before_step:
             self._take_back_step()
-        super().finish_step()
 
     def wait_at_end(self) -> None:
         """After the node's last step, wait for the job's end. If another step turns up, cancel the trainer's stop."""
@@ -356,11 +450,6 @@ class TrainerJob(JobLoop):
         if args.load_best_model_at_end and not has_hooks:
             end = None
         return self._access.watch_end(end, args.world_size, has_hooks=has_hooks)
-
-    def show_stop(self) -> None:
-        """After the training, set the counters to the step of an early stop. The model is that of this step."""
-        if self.driver.stop_step is not None:
-            self._move_counters(self.driver.stop_step)
 
     def _move_to(self, position: int) -> None:
         """Set the trainer's learning rate schedule and its counters to the job's step ``position``."""

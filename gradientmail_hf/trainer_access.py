@@ -17,7 +17,7 @@ from gradientmail_core.adapters.description.torch_description import describe_he
 from gradientmail_core.adapters.torch.distributed import TorchProcesses
 from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.adapters.torch.optimizer_step_hooks import is_skipped, reports_steps
-from gradientmail_core.plugin import Identity, TrainerOptions, Training
+from gradientmail_core.plugin import Identity, JobLoop, TrainerOptions, Training
 from gradientmail_core.plugin.torch import TorchAccess
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.session.processes import NodeProcesses, SingleProcess
@@ -29,7 +29,6 @@ from gradientmail_hf.internals import BATCH_COUNT, COMPLETIONS, find_module, sta
 from gradientmail_hf.late_join import FastForward, fast_forward_trainer
 from gradientmail_hf.past import TrainerPast
 from gradientmail_hf.remote_checkpoint_contents import DataPosition, TrainerCheckpoint
-from gradientmail_hf.split_work import TrainerJob
 
 _SCHEDULE_ARGUMENTS: Final = (
     "learning_rate",
@@ -55,6 +54,7 @@ class HfAccess(TorchAccess):
         options: The user's arguments.
         training: The core's part of this training.
         data_position: Returns the position in the data, for remote checkpoints.
+        make_job: Returns the loop for a shared job.
         is_resumed: If True, nothing is restored from a remote checkpoint.
 
     Attributes:
@@ -72,6 +72,7 @@ class HfAccess(TorchAccess):
         options: TrainerOptions,
         training: Training,
         data_position: Callable[[], DataPosition],
+        make_job: Callable[["HfAccess"], JobLoop],
         *,
         is_resumed: bool,
     ) -> None:
@@ -79,6 +80,7 @@ class HfAccess(TorchAccess):
         self._trainer = trainer
         self.parts = parts
         self._data_position = data_position
+        self._make_job = make_job
         self._is_resumed = is_resumed
         self._step_hook: RemovableHandle | None = None
         self.fast_forward: FastForward | None = None
@@ -151,9 +153,9 @@ class HfAccess(TorchAccess):
         """Return the object that passes a checkpoint's best model and early stopping state on to other machines."""
         return TrainerPast(self._trainer)
 
-    def make_job(self) -> TrainerJob:
+    def make_job(self) -> JobLoop:
         """Return a new loop that gives the trainer this node's steps of a shared job."""
-        return TrainerJob(self._trainer, self.parts, self, self._training)
+        return self._make_job(self)
 
     def skip_to(self, step: int) -> None:
         """Move the trainer's counters and schedule forward to ``step``, and note in ``fast_forward`` where that is."""

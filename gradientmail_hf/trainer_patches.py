@@ -1,6 +1,5 @@
 """Wraps methods of a ``Trainer``, because it has no events for exceptions, batches or the start of an evaluation."""
 
-from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final, cast
@@ -18,9 +17,9 @@ from gradientmail_hf.internals import Method, wrap_method
 from gradientmail_hf.older_loop import OlderLoop
 from gradientmail_hf.side_effects import HubPushes, save_in_turns
 from gradientmail_hf.small_batches import shrink_evaluations
+from gradientmail_hf.split_work import TrainerJob
 from gradientmail_hf.step_fit import fit_steps
 from gradientmail_hf.trainer_run import TrainerRun
-from gradientmail_hf.training_mode import TrainingMode
 
 _RUN_ATTRIBUTE: Final = "gradientmail_run"
 """The attribute in which a patched trainer has its :class:`TrainerRun`."""
@@ -38,12 +37,10 @@ class TrainerPatches:
 
     Args:
         run: Joins and leaves runs for the trainer.
-        get_mode: Returns the mode of the current training, which may change in the middle of it.
     """
 
-    def __init__(self, run: TrainerRun, get_mode: Callable[[], TrainingMode]) -> None:
+    def __init__(self, run: TrainerRun) -> None:
         self._run = run
-        self._get_mode = get_mode
 
     def install(self, trainer: Trainer, callback: TrainerOptions) -> None:
         """Replace the trainer's methods with wrappers, on this object only. Its class stays as it is."""
@@ -62,7 +59,7 @@ class TrainerPatches:
 
     def _install_for_older_loop(self, trainer: Trainer) -> None:
         """Let the loop of transformers before 5.3, which has no epoch method, share a job and abort on errors."""
-        OlderLoop(trainer, lambda: self._get_mode().get_job())
+        OlderLoop(trainer, lambda: self._run.mode if isinstance(self._run.mode, TrainerJob) else None)
         # Unsloth replaces train(), so each part of the loop in which a node works or waits is guarded, too.
         for name in ("training_step", "get_batch_samples", internals.FINISH_STEP):
             wrap_method(trainer, name, self._run.abort_on_exception)
@@ -88,7 +85,7 @@ class TrainerPatches:
         """Wrap ``_run_epoch``, so that the current mode decides what it trains, and an exception leaves the run."""
 
         def run_epoch(*args: object, **kwargs: object) -> object:
-            return self._get_mode().run_epoch(original, args, kwargs)
+            return self._run.mode.run_epoch(original, args, kwargs)
 
         return self._run.abort_on_exception(run_epoch)
 
@@ -97,7 +94,7 @@ class TrainerPatches:
 
         def count_and_train(model: nn.Module, inputs: object, *args: object, **kwargs: object) -> object:
             self._run.begin_batch(inputs)
-            self._get_mode().before_batch()
+            self._run.mode.before_batch()
             with self._run.training.step_noise():
                 loss = original(model, inputs, *args, **kwargs)
             self._run.finish_batch()
@@ -138,7 +135,7 @@ class TrainerPatches:
 
         def evaluate(*args: object, **kwargs: object) -> object:
             is_start = bool(kwargs.get("skip_scheduler"))
-            return self._get_mode().run_due_evaluation(lambda: original(*args, **kwargs), is_start=is_start)
+            return self._run.mode.run_due_evaluation(lambda: original(*args, **kwargs), is_start=is_start)
 
         return evaluate
 
@@ -147,7 +144,7 @@ class TrainerPatches:
 
         def leave_and_save(*args: object, **kwargs: object) -> object:
             if not self._run.training.holds_scored_model:
-                self._get_mode().leave_if_stopped()
+                self._run.leave_if_stopped()
             else:
                 self._run.training.conclude_log()  # the last checkpoint should have all of it
             return original(*args, **kwargs)
@@ -167,7 +164,7 @@ class TrainerPatches:
         """Wrap the call of all ``on_log`` hooks, so that a shared job can give trackers its own log instead."""
 
         def log(args: object, state: object, control: TrainerControl, logs: dict[str, Any], **more: object) -> object:
-            return self._get_mode().pass_log(partial(original, args, state, **more), control, logs)
+            return self._run.mode.pass_log(partial(original, args, state, **more), control, logs)
 
         return log
 
@@ -188,7 +185,7 @@ class TrainerPatches:
 
         def end(*args: object, **kwargs: object) -> object:
             self._run.leave()
-            share_weights = self._get_mode().watch_end()
+            share_weights = self._run.mode.watch_end()
             control = original(*args, **kwargs)
             share_weights()
             return control
@@ -212,9 +209,9 @@ def _with_last_grad_norm(original: Method) -> Method:
     """Wrap the end of a step, so that the log after another node's step has this node's last gradient norm."""
     last_norm: object = None
 
-    def finish_step(loss: object, grad_norm: object, *args: object, **kwargs: object) -> object:
+    def log_with_last_norm(loss: object, grad_norm: object, *args: object, **kwargs: object) -> object:
         nonlocal last_norm
         last_norm = last_norm if grad_norm is None else grad_norm
         return original(loss, last_norm, *args, **kwargs)
 
-    return finish_step
+    return log_with_last_norm

@@ -8,16 +8,15 @@ from transformers import Trainer, TrainerState
 
 from gradientmail_core.adapters.data.torch_batches import measure_batch
 from gradientmail_core.adapters.data.torch_elastic_batches import ElasticBatchSampler
-from gradientmail_core.plugin import TrainerOptions, Training
-from gradientmail_core.plugin.memory_shortage import report_shortage
+from gradientmail_core.plugin import JobLoop, TrainerOptions, Training
 from gradientmail_core.session.trainings.stage import Stage
 from gradientmail_hf.internals import Method
 from gradientmail_hf.local_checkpoint_file import Progress
 from gradientmail_hf.remote_checkpoint_contents import DataPosition
 from gradientmail_hf.run_metrics import RunMetrics
 from gradientmail_hf.side_effects import OutputDirectory
-from gradientmail_hf.split_work import TrainerJob
 from gradientmail_hf.trainer_access import HfAccess, describe_recipe
+from gradientmail_hf.training_mode import TrainingMode
 
 TokenCounter: TypeAlias = Callable[[object], int]
 """A function that returns the size of a batch, in tokens or samples."""
@@ -30,6 +29,7 @@ class TrainerRun:
 
     Attributes:
         training: The core's part, which works for any trainer.
+        mode: Decides which steps this node trains. It may change in the middle of a training.
         trainer: The trainer that the callback was last attached to.
         access: Describes the trainer to ``training``. None outside of a run.
         elastic_batches: The loader's batch sampler, if its batches follow the node's share of ``global_batch_size``.
@@ -40,6 +40,7 @@ class TrainerRun:
 
     def __init__(self, training: Training, count_tokens: TokenCounter | None) -> None:
         self.training = training
+        self.mode = TrainingMode()
         self.metrics = RunMetrics(training)
         self.output_directory = OutputDirectory()
         self.trainer: Trainer | None = None
@@ -67,20 +68,26 @@ class TrainerRun:
         return self.elastic_batches.state_dict() if self.elastic_batches is not None else {}
 
     def begin_training(
-        self, parts: Mapping[str, object], options: TrainerOptions, *, from_checkpoint: bool
+        self,
+        parts: Mapping[str, object],
+        options: TrainerOptions,
+        make_job: Callable[[HfAccess], JobLoop],
+        *,
+        from_checkpoint: bool,
     ) -> HfAccess:
         """Reset the metrics for a new training, and set and return the ``access`` that describes it to the core.
 
         Args:
             parts: The keyword arguments of the trainer's event: model, optimizer, loader and so on.
             options: The user's arguments.
+            make_job: Returns the loop for a shared job.
             from_checkpoint: Whether the trainer resumes from a checkpoint on disk.
         """
         self.metrics.reset()
         # The user's checkpoint takes precedence over a remote one, and so does what this process has trained.
         is_resumed = from_checkpoint or self._has_trained
         self.access = HfAccess(
-            self.get_trainer(), parts, options, self.training, self.get_data_position, is_resumed=is_resumed
+            self.get_trainer(), parts, options, self.training, self.get_data_position, make_job, is_resumed=is_resumed
         )
         return self.access
 
@@ -158,10 +165,19 @@ class TrainerRun:
             self.metrics.keep_for_summary(node)
             self._forget_training()
 
+    def leave_if_stopped(self) -> None:
+        """Leave the run if the trainer is about to stop, unless a shared evaluation is still to come."""
+        trainer = self.trainer
+        if trainer is None or not trainer.control.should_training_stop:
+            return
+        saves_before_evaluating = trainer.args.save_strategy == "steps" and trainer.args.eval_strategy == "epoch"
+        if not (self.mode.shares_evaluations and saves_before_evaluating):
+            self.leave()
+
     def abort(self, reason: str | BaseException) -> None:
         """Leave the run at once, without a last merge, and give the trainer its own ``output_dir`` back."""
-        if isinstance(reason, BaseException) and isinstance(job := self.training.job, TrainerJob):
-            report_shortage(reason, "training", job.small_batches.batch)
+        if isinstance(reason, BaseException) and isinstance(job := self.training.job, TrainingMode):
+            job.note_failure(reason)
         self.metrics.awaits_summary = False
         self._forget_training()
         self.output_directory.release()

@@ -8,27 +8,19 @@ from transformers import TrainerControl, TrainerState
 from gradientmail_core.plugin.attributes import do_nothing
 from gradientmail_hf.internals import Method
 from gradientmail_hf.local_checkpoint_file import Progress
-from gradientmail_hf.split_work import TrainerJob
 from gradientmail_hf.trainer_access import HfAccess
-from gradientmail_hf.trainer_run import TrainerRun
 
 
 class TrainingMode:
-    """The hooks in which a training with ``split_work`` (``SharedJob``) differs from one without (``SeparateSteps``).
+    """The hooks in which a shared job (``TrainerJob``) differs from a training with ``SeparateSteps``.
 
-    ``GradientMailCallback`` creates one for each training. The callback and the wrappers of the trainer's methods call
+    The ``TrainerRun`` has one for each training. The callback and the wrappers of the trainer's methods call
     its hooks on the training thread. The defaults leave the trainer as it is, so this class itself serves a trainer
     that hasn't joined a run.
     """
 
-    def __init__(self, run: TrainerRun) -> None:
-        self._run = run
-        self._training = run.training
-
-    @property
-    def is_following(self) -> bool:
-        """Whether another node has trained the current step, so that only its hooks run here."""
-        return False
+    is_following = False
+    """Whether another node has trained the current step, so that only its hooks run here."""
 
     @property
     def shares_evaluations(self) -> bool:
@@ -45,29 +37,13 @@ class TrainingMode:
         """Whether the trainer is about to log something that the other nodes need, so that this one must stay."""
         return False
 
-    def get_job(self) -> TrainerJob | None:
-        """Return the loop that gives the trainer its steps of a shared job; None if the trainer uses its own loop."""
-        return None
-
     # -- joining and leaving -------------------------------------------------------------------------------
-
-    def check_trainer(self) -> None:
-        """Raise :class:`ConfigurationError` if the trainer can't train in this mode. By default, it can."""
-
-    def before_join(self, access: HfAccess, node_name: str) -> None:
-        """Called right before the node joins the run, while the model still has the script's weights."""
 
     def after_join(self, access: HfAccess, node_name: str, progress: Progress | None) -> None:
         """Called right after the node has joined. ``progress`` is from the checkpoint that the trainer resumes from."""
 
-    def leave_if_stopped(self) -> None:
-        """Leave the run if the trainer is about to stop, unless a shared evaluation is still to come."""
-        trainer = self._run.trainer
-        if trainer is None or not trainer.control.should_training_stop:
-            return
-        saves_before_evaluating = trainer.args.save_strategy == "steps" and trainer.args.eval_strategy == "epoch"
-        if not (self.shares_evaluations and saves_before_evaluating):
-            self._run.leave()
+    def note_failure(self, error: BaseException) -> None:
+        """Called when an exception ends the training, before the node leaves."""
 
     # -- the trainer's events ------------------------------------------------------------------------------
 

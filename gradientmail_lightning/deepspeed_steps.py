@@ -26,7 +26,7 @@ class DeepSpeedMixin(MultiProcessMixin):
         """In a shared job, tell DeepSpeed whether this batch ends a step, because some steps have fewer batches."""
         super().pre_backward(closure_loss)
         module = self.lightning_module
-        job = self._shared_job.current
+        job = self.job
         if job is not None and module is not None and module.automatic_optimization:
             self._engine.set_gradient_accumulation_boundary(not job.batches_left)
 

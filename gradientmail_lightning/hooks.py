@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from gradientmail_lightning.checkpoint_directories import CheckpointDirectories
 from gradientmail_lightning.internals import count_trained_epochs, outlive_other_processes, share_sigterm
+from gradientmail_lightning.job_setup import JobSetup
 from gradientmail_lightning.remote_checkpoint_contents import NODE_STATE
 from gradientmail_lightning.saved_config import allow_same_config
 from gradientmail_lightning.script_hooks import END, ZERO_GRAD
-from gradientmail_lightning.shared_job import SharedJob
 from gradientmail_lightning.strategy import GradientMailMixin
 
 if TYPE_CHECKING:
@@ -27,9 +27,9 @@ class SessionHooks:
     Lightning package.
     """
 
-    def __init__(self, strategy: GradientMailMixin, shared_job: SharedJob) -> None:
+    def __init__(self, strategy: GradientMailMixin, job_setup: JobSetup) -> None:
         self._strategy = strategy
-        self._shared_job = shared_job
+        self._job_setup = job_setup
         self._directories = CheckpointDirectories()
 
     @property
@@ -46,7 +46,7 @@ class SessionHooks:
             allow_same_config(trainer)
             share_sigterm(trainer)
             self._strategy.set_up_training(trainer)
-        self._directories.find_undecided(trainer, is_job=self._shared_job.is_enabled and stage == "fit")
+        self._directories.find_undecided(trainer, is_job=self._job_setup.is_enabled and stage == "fit")
 
     def teardown(self, trainer: "Trainer", pl_module: "LightningModule", stage: str) -> None:
         """Let other nodes use this trainer's checkpoint directories."""
@@ -55,12 +55,12 @@ class SessionHooks:
     def on_fit_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Choose other checkpoint directories than the nodes that share this disk, and note that ``fit`` began."""
         self._directories.separate(trainer, self._strategy.node)
-        self._shared_job.expect_training()
+        self._job_setup.expect_training()
 
     def on_train_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Join the run. In a job that is ahead, show the initial weights to the other ``on_train_start`` hooks."""
         self._strategy.begin_training(trainer)
-        if (job := self._shared_job.current) is not None:
+        if (job := self._strategy.job) is not None:
             job.show_initial_weights()
 
     def on_train_epoch_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
@@ -75,7 +75,7 @@ class SessionHooks:
         self, trainer: "Trainer", pl_module: "LightningModule", batch: object, batch_idx: int
     ) -> None:
         """Count the batch's samples, unless another node has trained it. Later, the module may change the batch."""
-        job = self._shared_job.current
+        job = self._strategy.job
         if job is None or not job.is_following:
             self._strategy.count_batch(trainer, batch, is_first=batch_idx == 0)
         if job is not None:
@@ -83,7 +83,7 @@ class SessionHooks:
 
     def on_before_zero_grad(self, trainer: "Trainer", pl_module: "LightningModule", optimizer: object) -> None:
         """Let the script's hooks of this name see each step of a job once. Many update a moving average here."""
-        if (job := self._shared_job.current) is not None:
+        if (job := self._strategy.job) is not None:
             job.hooks.prepare(ZERO_GRAD, optimizer, is_followed=job.is_following)
 
     def on_before_backward(self, trainer: "Trainer", pl_module: "LightningModule", loss: object) -> None:
@@ -91,7 +91,7 @@ class SessionHooks:
 
         The hook ``on_before_zero_grad`` has set the counter back to the real one.
         """
-        if (job := self._shared_job.current) is None:
+        if (job := self._strategy.job) is None:
             return
         if job.manual is None:
             job.hooks.show_missed()
@@ -105,7 +105,7 @@ class SessionHooks:
 
         That can't happen sooner: in manual optimization, gradients may be in use until now.
         """
-        job = self._shared_job.current
+        job = self._strategy.job
         if job is not None:
             job.end_batch(outputs)
         if job is None or not job.is_following:
@@ -136,7 +136,7 @@ class SessionHooks:
             if isinstance(exception, SystemExit) and exception.code is None:
                 # Lightning would end the process with code 0, as if it had finished.
                 exception.code = 128 + signal.SIGTERM
-        self._shared_job.note_failure(trainer, exception)
+        self._job_setup.note_failure(trainer, exception)
         self._strategy.abort_run(exception)
         self._directories.release()
 

@@ -54,7 +54,7 @@ class TrainerJob(JobLoop):
     through them without optimizing. It keeps Lightning's counters and schedulers at the job's position, the number of
     steps of all nodes together.
 
-    :class:`SharedJob` creates one just before the run is joined. The core's ``Training`` and the plugin's hooks call it
+    :class:`JobSetup` creates one just before the run is joined. The core's ``Training`` and the plugin's hooks call it
     on the training thread.
 
     Args:
@@ -328,6 +328,12 @@ class TrainerJob(JobLoop):
         self._last_batch = batch
         self.hooks.prepare(START, batch, index, is_followed=self.is_following)
 
+    def before_training_step(self, batch: object) -> None:
+        """Watch the script's sums. If this node trains the batch, set the ``global_step`` that its step should see."""
+        self.sums.begin(is_followed=self.is_following)
+        if not self.is_following:
+            self.hooks.show_missed(batch)
+
     def end_batch(self, outputs: object) -> None:
         """Remember a batch's ``outputs``, undo its changes to the trainer, and check for manual accumulation.
 
@@ -339,12 +345,11 @@ class TrainerJob(JobLoop):
         if self.manual is not None and not self.is_following:
             self.manual.end_batch()
 
-    def finish_step(self) -> None:
-        """Tell the job that this node's step has ended, and note how far the script has moved its own schedulers."""
+    def after_own_step(self) -> None:
+        """Undo the changes for the step's last batch, and note how far the script has moved its own schedulers."""
         self._undo_batch_changes()
         if isinstance(self._schedules, ScriptSchedules):
             self._schedules.finish_step(is_usual=not self._trainer.is_last_batch)
-        self.driver.finish_step()
 
     def wait_at_end(self) -> None:
         """After the job's last step, wait until the job has ended.
@@ -596,6 +601,11 @@ class TrainerJob(JobLoop):
             period = 0 if trainer.check_val_every_n_epoch is None else self._epoch_steps
             intervals.append(Interval(cast(int, trainer.val_check_batch) / accumulate, period))
         return [*intervals, AwaitedSteps(is_awaited=self.hooks.missed.is_awaited)]
+
+
+def get_job(training: Training) -> TrainerJob | None:
+    """Return the trainer's part in the job; None while the node isn't in a job."""
+    return cast("TrainerJob | None", training.job)
 
 
 def _find_data(trainer: "Trainer") -> TrainData:

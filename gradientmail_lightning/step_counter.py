@@ -21,7 +21,7 @@ from gradientmail_core.session.runtime.step_plan import describe_overtaken
 from gradientmail_lightning import internals
 from gradientmail_lightning.late_join import count_steps
 from gradientmail_lightning.messages import Messages
-from gradientmail_lightning.shared_job import SharedJob
+from gradientmail_lightning.split_work import get_job
 from gradientmail_lightning.trainer_settings import get_settings
 
 if TYPE_CHECKING:
@@ -53,13 +53,11 @@ class StepCounter:
     def __init__(
         self,
         training: Training,
-        shared_job: SharedJob,
         messages: Messages,
         tokens: TokenCounter | None,
         after_step: Callable[[Session], None],
     ) -> None:
         self._training = training
-        self._shared_job = shared_job
         self._messages = messages
         self._tokens = tokens
         self._after_step = after_step
@@ -82,15 +80,21 @@ class StepCounter:
 
     def note_optimizer_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
         """Note that the parameters have changed, unless the optimizer skipped its step. This is the post-step hook."""
-        self._shared_job.note_manual_step(optimizer)
+        self._note_manual_step(optimizer)
         if not is_skipped(optimizer):
             self.has_stepped = True
 
     def note_attempted_step(self, optimizer: Optimizer) -> None:
         """Note that Lightning has asked an optimizer to step. If that takes no hooks, assume that it has stepped."""
-        self._shared_job.note_manual_step(optimizer)  # also if fp16 has skipped it
+        self._note_manual_step(optimizer)  # also if fp16 has skipped it
         if not reports_steps(optimizer):
             self.has_stepped = True  # can't tell whether it was skipped
+
+    def _note_manual_step(self, optimizer: Optimizer) -> None:
+        """In manual optimization, report an optimizer's step to the job's check for accumulated gradients."""
+        job = get_job(self._training)
+        if job is not None and job.manual is not None:
+            job.manual.watch.note_step(optimizer)
 
     # -- batches -------------------------------------------------------------------------------------------
 
@@ -115,7 +119,7 @@ class StepCounter:
         if not self._is_batch_counted and batch is not None:
             node.add_samples(*measure_batch(batch, self._tokens))
         has_merged = self._report_step(node, trainer, module) if self.has_stepped else False
-        job = self._shared_job.current
+        job = get_job(self._training)
         if job is None or not job.batches_left:
             self._training.finish_step(may_unfreeze=has_merged)
 
@@ -147,7 +151,7 @@ class StepCounter:
 
         if has_merged:
             self._log_metrics(trainer, module, only=MERGE_METRICS)
-        steps = self._steps_since_join if self._shared_job.current is None else count_steps(trainer)[0]
+        steps = self._steps_since_join if self._training.job is None else count_steps(trainer)[0]
         if steps % (get_settings(trainer).log_every_n_steps or _DEFAULT_LOG_INTERVAL) == 0:
             self._log_metrics(trainer, module)
         return has_merged

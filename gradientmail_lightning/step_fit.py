@@ -36,7 +36,7 @@ class ValidationInterval(NamedTuple):
 class TrainerFit(StepFit):
     """Adapts a trainer's accumulation, so that a step has as many samples as on the job's first machine.
 
-    That is needed if the machines have different numbers of GPUs. :class:`SharedJob` creates one for each ``fit``. The
+    That is needed if the machines have different numbers of GPUs. :class:`JobSetup` creates one for each ``fit``. The
     shape of a step is ``given`` in the script, ``own`` on this machine, and ``job`` in the run.
 
     Args:

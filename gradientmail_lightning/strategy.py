@@ -5,7 +5,7 @@ stock strategy with a mixin: precision plugins, samplers, compilation and launch
 
 The mixin joins and leaves the run through the core's :class:`Training`, and hands the rest of the work over:
 
-* :class:`SharedJob`: with ``split_work``, the nodes share the trainer's steps.
+* :class:`TrainerJob`: with ``split_work``, the nodes share the trainer's steps. :class:`JobSetup` prepares that.
 * :class:`SeparateSteps`: without it, every node makes all steps on its own batches.
 * :class:`StepCounter` and :class:`LastCheckpoints` serve both modes.
 
@@ -48,12 +48,13 @@ from gradientmail_core.session.trainings.stage import Stage
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_lightning import internals
+from gradientmail_lightning.job_setup import JobSetup
 from gradientmail_lightning.last_checkpoints import LastCheckpoints
 from gradientmail_lightning.lightning_access import LightningAccess
 from gradientmail_lightning.messages import Messages
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.separate_steps import SeparateSteps
-from gradientmail_lightning.shared_job import SharedJob
+from gradientmail_lightning.split_work import TrainerJob, get_job
 from gradientmail_lightning.step_counter import StepCounter, TokenCounter
 from gradientmail_lightning.trainer_settings import get_callbacks, get_settings
 from gradientmail_lightning.tuned_settings import TunedSettings
@@ -128,7 +129,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._training = Training(self)
         self._messages = Messages(self, self._namespace)
         self._remote_checkpoint = TrainerCheckpoint(self.mailbox, self.event_callbacks, self._secret)
-        self._shared_job = SharedJob(self, self._training, self._messages)
+        self._job_setup = JobSetup(self, self._training, self._messages)
         self._separate_steps = SeparateSteps(
             self,
             self._training,
@@ -138,9 +139,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             shares_order=own_order and epoch == "steps",
             one_pass=epoch == "samples",
         )
-        self._step_counter = StepCounter(
-            self._training, self._shared_job, self._messages, tokens, self._separate_steps.note_batch_share
-        )
+        self._step_counter = StepCounter(self._training, self._messages, tokens, self._separate_steps.note_batch_share)
         self._last_checkpoints = LastCheckpoints()
         self._tuned_settings = TunedSettings(self._messages)
         self._evaluation = ExitStack()
@@ -154,7 +153,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         super().connect(model)
         self._separate_steps.reset()
         if internals.find_trainer(model) is not None and not self._has_hooks(model.trainer):
-            get_callbacks(model.trainer).insert(0, self._hooks_class(self, self._shared_job))
+            get_callbacks(model.trainer).insert(0, self._hooks_class(self, self._job_setup))
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -182,7 +181,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         """Set up the model, optimizers and schedulers. With ``split_work``, adapt the trainer to its job first."""
         if trainer.state.fn != "fit" or self._is_trial(trainer):
             return super().setup(trainer)
-        with self._shared_job.setting_up(trainer, replicas=self.replica[1]):
+        with self._job_setup.setting_up(trainer, replicas=self.replica[1]):
             return super().setup(trainer)
 
     def process_dataloader(self, dataloader: object) -> object:
@@ -192,14 +191,14 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         if trainer is None:
             return loader
         if not trainer.training:
-            return self._shared_job.wrap_evaluation_loader(loader, trainer)
+            return self._job_setup.wrap_evaluation_loader(loader, trainer)
         is_trial = self._is_trial(trainer)
         if self._splits_by_default and isinstance(getattr(loader, "dataset", None), SharedQueueDataset):
             self.split_work = False
         if not is_trial:
             self._splits_by_default = False  # all later loaders must be wrapped like this one
         if self._training.splits_work:
-            return self._shared_job.wrap_loader(loader, trainer)
+            return self._job_setup.wrap_loader(loader, trainer)
         return self._separate_steps.wrap_loader(loader, trainer, self.replica, is_trial=is_trial)
 
     def barrier(self, name: str | None = None) -> None:
@@ -211,34 +210,40 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     def on_train_start(self) -> None:
         """In a shared job, wait for this node's first step. It runs after the hooks of callbacks and module."""
         super().on_train_start()
-        self._shared_job.on_train_start()
+        if (job := self.job) is not None:
+            job.catch_up()
 
     def on_train_batch_start(self, batch: object, batch_idx: int) -> None:
         """In a shared job, set the ``global_step`` that the training step sees. No other hook follows this one."""
         super().on_train_batch_start(batch, batch_idx)
-        self._shared_job.on_train_batch_start(batch)
+        if (job := self.job) is not None:
+            job.before_training_step(batch)
 
     def training_step(self, *args: object, **kwargs: object) -> "STEP_OUTPUT":
         """Run the module's step, with random numbers that no other step of a shared job has."""
         with self._training.step_noise():
-            output: STEP_OUTPUT = self._shared_job.weigh(super().training_step(*args, **kwargs))
+            output: STEP_OUTPUT = super().training_step(*args, **kwargs)
+            if (job := self.job) is not None and job.small_batches is not None:
+                output = job.small_batches.weigh(output)
         return output
 
     def on_train_end(self) -> None:
         """After a shared job, give all machines the same weights, also if a hook has copied an average into them."""
         super().on_train_end()
-        self._shared_job.on_train_end()
+        self._job_setup.on_train_end()
 
     def save_checkpoint(
         self, checkpoint: dict[str, object], filepath: str | Path, storage_options: object = None
     ) -> None:
         """Save a checkpoint. If it is of the last step, :meth:`end_training` saves it again with the merged model."""
-        real_loop_state = self._shared_job.real_loop_state
+        job = self.job
+        real_loop_state = job.decisions.real_loop_state if job is not None else None
         if real_loop_state is not None:  # it is named after an earlier step, but must continue where its schedulers are
             checkpoint["loops"] = real_loop_state
         super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
         # A file with a scored model stays as it is. A lone node's differs from its merge only by rounding.
-        is_scored = real_loop_state is not None or self._shared_job.holds_scored_model
+        has_company = job is not None and job.driver.data.has_jumped
+        is_scored = real_loop_state is not None or (self._training.holds_scored_model and has_company)
         if self._training.node is not None and not is_scored:
             self._last_checkpoints.add(filepath, checkpoint)
 
@@ -249,13 +254,13 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
 
     def teardown(self) -> None:
         """Leave the run if that hasn't happened yet, undo the changes to the trainer, and tear down as usual."""
-        if (trainer := self._shared_job.find_skipped_trainer(self.lightning_module)) is not None:
+        if (trainer := self._job_setup.find_skipped_trainer(self.lightning_module)) is not None:
             # Lightning has skipped a finished training. Other machines may lack its model, and must count it.
             self.begin_training(trainer)
             self.end_training(trainer)
             self.on_train_end()
         self.abort_run("the strategy was torn down")
-        self._shared_job.teardown()
+        self._job_setup.teardown()
         self._step_counter.remove_hooks()
         super().teardown()
 
@@ -278,7 +283,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         assert self.lightning_module is not None
         is_frozen = not any(parameter.requires_grad for parameter in self.lightning_module.parameters())
         if self._training.splits_work:
-            self._shared_job.begin_training(trainer, self._join_run, is_frozen=is_frozen)
+            self._job_setup.begin_training(trainer, self._join_run, is_frozen=is_frozen)
         else:
             self._separate_steps.begin_training(trainer, self._join_run, self.replica, is_frozen=is_frozen)
         if not is_frozen:
@@ -310,7 +315,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         if is_outside_training and self.evaluates_committed:
             self._training.open(self._make_access(trainer))
         self._evaluation.enter_context(self._training.evaluation())
-        self._evaluation.enter_context(self._shared_job.watching_validation(trainer))
+        self._evaluation.enter_context(self._job_setup.watching_validation(trainer))
 
     def end_evaluation(self) -> None:
         """Restore the node's own parameters, bit for bit. Close a session that was opened only for the evaluation."""
@@ -328,20 +333,22 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     def leave_run(self) -> None:
         """Wait for the merges in progress, load the merged model, and leave the run. Does nothing outside of a run."""
         session = self.session
-        with self._shared_job.leaving():
+        with self._job_setup.leaving():
             self._training.leave()
         self._forget_run(session)
 
     def abort_run(self, reason: str | BaseException) -> None:
         """Leave the run at once, with the node's own parameters. Only after a signal are its last steps published."""
         session = self.session
-        self._shared_job.abort()
+        self._job_setup.abort()
         self._training.abort(reason)
         self._forget_run(session)
 
     def node_state(self) -> dict[str, object]:
         """Return the node's position in the run and in its data, as plain types for a checkpoint."""
-        state = self.progress() | self._separate_steps.state_dict() | self._shared_job.state_dict()
+        state = self.progress() | self._separate_steps.state_dict()
+        if (job := self.job) is not None and job.driver.evaluations is not None:
+            state["decisions"] = dict(job.decisions.reached)  # up to which steps it has handled validation results
         if self.stages.current.number:
             state["stage"] = self.stages.current.state_dict()
         if self._training.node is not None and self._training.node.is_leader:
@@ -363,6 +370,11 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     def session(self) -> Participant | None:
         """The node's part in the run, on its first process and while it is in a run."""
         return self._training.node.participant if self._training.node is not None else None
+
+    @property
+    def job(self) -> TrainerJob | None:
+        """The trainer's part in a shared job; None while the node isn't in one."""
+        return get_job(self._training)
 
     @property
     def replica(self) -> tuple[int, int]:
@@ -394,7 +406,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._loaded_state = {}
         access = self._make_access(trainer)
         self._step_counter.reset_steps()
-        self._shared_job.prepare_join(trainer, access, loaded)
+        self._job_setup.prepare_join(trainer, access, loaded)
         # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
         is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused
         self._training.join(

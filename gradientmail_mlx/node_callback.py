@@ -48,11 +48,10 @@ class NodeCallback(TrainingCallback, ABC):
     """Connects one call of mlx-lm's ``train`` to a run that the node has joined, and leaves the run at its end.
 
     mlx-lm gets it as its ``training_callback``, and its :meth:`iterate_batches` as the source of batches. This class
-    handles reports and validation. Training batches and steps come from ``SharedJobCallback`` (with ``split_work``) or
+    handles reports and validation. Training batches and steps come from ``TrainerJob`` (with ``split_work``) or
     ``SeparateStepsCallback`` (without).
 
     Args:
-        node: This node's part in the run.
         args: The arguments of this call of ``train``.
         options: How the node reads its data.
         next_callback: The script's own callback, which gets all reports.
@@ -63,7 +62,6 @@ class NodeCallback(TrainingCallback, ABC):
 
     def __init__(
         self,
-        node: Session,
         args: mlx_trainer.TrainingArgs,
         options: DataOptions,
         next_callback: TrainingCallback | None = None,
@@ -72,7 +70,6 @@ class NodeCallback(TrainingCallback, ABC):
         previous_iterations: int = 0,
     ) -> None:
         self.close_error: Exception | None = None
-        self._first_node = node
         self._args = args
         self._options = options
         self._next_callback = next_callback
@@ -82,9 +79,9 @@ class NodeCallback(TrainingCallback, ABC):
         self._printed_summary = ""
 
     @property
+    @abstractmethod
     def _node(self) -> Session:
-        """This node's part in the run; by default the one with which the training began."""
-        return self._first_node
+        """The session of the run that the node is in."""
 
     # -- called by mlx-lm ----------------------------------------------------------------------------------
 

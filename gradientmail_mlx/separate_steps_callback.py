@@ -36,17 +36,21 @@ class SeparateStepsCallback(NodeCallback):
         previous_iterations: int = 0,
     ) -> None:
         super().__init__(
-            node,
             args,
             options,
             next_callback,
             defers_close_error=defers_close_error,
             previous_iterations=previous_iterations,
         )
+        self._session = node
         self._position = position
         self._sees_batches = False
         self._counted_iterations = 0
         self._reported_tokens = 0
+
+    @property
+    def _node(self) -> Session:
+        return self._session
 
     # -- batches -------------------------------------------------------------------------------------------
 

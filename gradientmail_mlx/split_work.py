@@ -1,12 +1,14 @@
 """Takes mlx-lm's ``train`` through a shared job (``split_work``), in which it trains only some of the steps."""
 
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, cast
 
 import mlx.core as mx
 from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as mlx_trainer
+from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import Session
 from gradientmail_core.plugin import (
@@ -19,19 +21,23 @@ from gradientmail_core.plugin import (
     Train,
     Training,
 )
-from gradientmail_mlx.data import Batch, IterateBatches
+from gradientmail_mlx.data import Batch
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Report, Schedules, copy_train, profile_optimizer
 from gradientmail_mlx.job_batches import JobBatches
+from gradientmail_mlx.node_callback import DataOptions, NodeCallback
 from gradientmail_mlx.trainer_log import TrainerLog
 
 
-class TrainerJob(JobLoop):
+class TrainerJob(JobLoop, NodeCallback):
     """Gives mlx-lm's ``train`` the iterations and batches of this node's steps in a shared job.
 
     ``run_training`` creates it before the join, and the core's ``Training`` sets the ``driver`` that says what comes
     next. All methods run on the training thread. mlx-lm drops iterations at the end that are too few for a step, so the
     job leaves them out.
+
+    It is also the callback of that ``train``. The script's own callback gets the reports that are due in the steps of
+    other nodes too. An error of leaving the run is stored in ``close_error``.
 
     Args:
         training: The core's part of this training.
@@ -39,7 +45,8 @@ class TrainerJob(JobLoop):
         optimizer: The script's optimizer.
         schedules: Its schedules, which follow the job's step.
         dataset: The training data.
-        iterate_batches: Makes the batches as for one machine.
+        options: How the node reads its data. Their ``iterate_batches`` makes the batches as for one machine.
+        next_callback: The script's own callback.
     """
 
     evaluator: TrainerEvaluator | None = None
@@ -52,14 +59,15 @@ class TrainerJob(JobLoop):
         optimizer: Optimizer,
         schedules: Schedules,
         dataset: Sized,
-        iterate_batches: IterateBatches,
+        options: DataOptions,
+        next_callback: TrainingCallback | None,
     ) -> None:
+        super().__init__(drop_incomplete_step(args), options, next_callback, defers_close_error=True)
         self._training = training
         self._optimizer = optimizer
         self._schedules = schedules
-        self._iterate_batches = iterate_batches
         self._accumulate = args.grad_accumulation_steps
-        self._args = args
+        self._script_args = args
         self._dataset = dataset
         self.is_restored = False
         self.log = TrainerLog(args)
@@ -68,22 +76,21 @@ class TrainerJob(JobLoop):
         self._updates_before = 0
         self._is_in_step = False
         self._has_ended = False
-        self.on_followed_step: Callable[[int], None] = lambda iteration: None
-        """Is called for each step that another node has trained, with that step's last iteration."""
 
     @property
-    def node(self) -> Session | None:
-        """This node's part in the run that the job is in now. None before the join and after leaving."""
+    def _node(self) -> Session:
+        """The session of the run that the job is in now, because a job may move to another run."""
+        assert self._training.node is not None, "mlx-lm's loop runs between the join and the end"
         return self._training.node
 
     def describe(self) -> JobPlan:
         """Return the job as this script sees it: its steps, its batches, and when it reports, validates and saves."""
-        args = self._args
+        args = self._script_args
         accumulate = self._accumulate
         intervals = args.steps_per_report, args.steps_per_eval, args.steps_per_save
         return JobPlan(
             Job(args.iters // accumulate, 0, len(self._dataset)),
-            JobBatches(self._dataset, self._iterate_batches, args),
+            JobBatches(self._dataset, self._options.iterate_batches, args),
             [Interval(every / accumulate) for every in intervals],
             is_restored=self.is_restored,
             saving=Saving((Interval(args.steps_per_save / accumulate),)),
@@ -93,7 +100,7 @@ class TrainerJob(JobLoop):
     def make_train(self) -> Callable[..., object]:
         """Return a copy of mlx-lm's ``train`` that runs only this node's iterations of the job.
 
-        Its batches must come from :meth:`read_batch`.
+        Its batches must come from :meth:`iterate_batches`.
         """
         run_loop = copy_train(
             self._count_iterations, lambda: self._iteration, self._evaluate, self._wrap_report, self.log.wrap_report
@@ -123,7 +130,7 @@ class TrainerJob(JobLoop):
             node.participant.step()
 
     @property
-    def is_validation_deferred(self) -> bool:
+    def _is_validation_deferred(self) -> bool:
         """Whether the validation that mlx-lm has last asked for had no result, because the job makes it later."""
         return self.evaluator is not None and self.evaluator.is_deferred
 
@@ -137,11 +144,43 @@ class TrainerJob(JobLoop):
         """Wrap the function that prints a validation, to skip deferred ones. The evaluator gets the original."""
         if self.evaluator is not None:
             self.evaluator.show = report
-        return lambda *values: None if self.is_validation_deferred else report(*values)
+        return lambda *values: None if self._is_validation_deferred else report(*values)
 
-    def read_batch(self) -> Batch:
-        """Return the batch of the iteration that begins."""
-        return cast(Batch, next(self._batches))
+    def on_val_loss_report(self, val_info: Mapping[str, float]) -> None:
+        """Pass a validation's report on unless its result comes later, and give the model its own weights back."""
+        if not self._is_validation_deferred:
+            super().on_val_loss_report(val_info)
+        if self.driver.evaluations is not None:
+            self.driver.evaluations.release()
+
+    def _iterate_training(
+        self, dataset: Sized, batch_size: int, max_seq_length: int, group: mx.distributed.Group | None
+    ) -> Iterator[Batch]:
+        """Yield the batches of this node's steps in the job, and count their tokens. The arguments are ignored."""
+        while True:
+            batch = cast(Batch, next(self._batches))
+            self._count_tokens(batch)
+            yield batch
+
+    def _count_reported_steps(self, iteration: int, train_info: Mapping[str, float]) -> bool:
+        """After the last iteration, count its step and wait for the job's end. Return whether the job has ended."""
+        return iteration >= self._args.iters and self._finish()
+
+    def _pass_on(self, report: Mapping[str, float]) -> None:
+        """Give a training report to the script's callback, with the tokens of the whole job."""
+        tokens = self.log.find_tokens(int(report["iteration"]))
+        super()._pass_on(report if tokens is None else {**report, "trained_tokens": tokens})
+
+    def _repeat_report(self, last_iteration: int) -> None:
+        """Give the script's callback the reports that are due in another node's step, with this node's latest numbers.
+
+        That step ends with ``last_iteration``. Nothing is reported before this node's own first report.
+        """
+        if not self._last_report:
+            return
+        for iteration in range(last_iteration - self._args.grad_accumulation_steps + 1, last_iteration + 1):
+            if iteration % self._args.steps_per_report == 0 or iteration == self._args.iters:
+                self._pass_on({**self._last_report, "iteration": iteration})
 
     def _count_iterations(self) -> Iterator[int]:
         """Yield the numbers of the iterations that this node trains, in place of the ``range`` in mlx-lm's loop.
@@ -160,7 +199,7 @@ class TrainerJob(JobLoop):
                 self._schedules.move_to(driver.position)
                 self.log.follow_step(driver.position)
                 self._training.conclude_log()  # the last report should have the job's final count
-                self.on_followed_step(driver.position * self._accumulate)
+                self._repeat_report(driver.position * self._accumulate)
                 self._validate_if_due()
             if not isinstance(turn, Train):
                 continue
@@ -186,7 +225,7 @@ class TrainerJob(JobLoop):
         self._schedules.move_to(driver.position)
         self._training.conclude()
 
-    def finish(self) -> bool:
+    def _finish(self) -> bool:
         """Count this node's last known step, and wait for the job's end. Return False if another step turns up."""
         self._count_step()
         self._has_ended = self.driver.wait_for_end()
@@ -211,3 +250,8 @@ class TrainerJob(JobLoop):
             self._is_in_step = False
             self._training.step()
             self._training.finish_step()
+
+
+def drop_incomplete_step(args: mlx_trainer.TrainingArgs) -> mlx_trainer.TrainingArgs:
+    """Return a copy of ``args`` without the last iterations that are too few for an optimizer step."""
+    return replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)

@@ -58,8 +58,7 @@ from gradientmail_mlx.node_callback import DataOptions, NodeCallback, expect_end
 from gradientmail_mlx.options import choose_options
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.separate_steps_callback import SeparateStepsCallback
-from gradientmail_mlx.shared_job_callback import SharedJobCallback
-from gradientmail_mlx.split_work import TrainerJob
+from gradientmail_mlx.split_work import TrainerJob, drop_incomplete_step
 
 
 class TrainCall(NamedTuple):
@@ -153,15 +152,15 @@ def run_training(call: TrainCall, options: TrainerOptions, session: Session | No
     training = Training(options)
     access = MlxAccess(adapter, call.optimizer, args, options)
     options.follow_stored_run(lambda work: access.open_stage().run(work))
-    job = _prepare_job(call, args, training, access) if training.splits_work else None
+    job = _prepare_job(call, args, data_options, training, access) if training.splits_work else None
     run_loop = mlx_trainer.train if job is None else job.make_train()
 
     try:
         node = training.join(access, options.fixed_name, from_checkpoint=access.checkpoint is not None)
         callback: NodeCallback
         if job is not None:
-            args = _drop_incomplete_step(args)
-            callback = SharedJobCallback(node, args, data_options, call.training_callback, job)
+            args = drop_incomplete_step(args)
+            callback = job
         else:
             # A remote checkpoint or a late join has moved the position, and mlx-lm always counts from 0.
             done = access.position.iterations
@@ -196,28 +195,25 @@ def run_training(call: TrainCall, options: TrainerOptions, session: Session | No
 
 
 def _prepare_job(
-    call: TrainCall, args: mlx_trainer.TrainingArgs, training: Training, access: "MlxAccess"
+    call: TrainCall, args: mlx_trainer.TrainingArgs, options: DataOptions, training: Training, access: "MlxAccess"
 ) -> TrainerJob:
     """Return the shared job of a ``call`` of ``train``, and give ``access`` the job, its data and its identity."""
     access.data = call.train_dataset
     access.identity = _identify(call.model, call.optimizer, args, call.train_dataset, call.val_dataset)
-    access.job = TrainerJob(training, args, call.optimizer, access.schedules, call.train_dataset, call.iterate_batches)
+    access.job = TrainerJob(
+        training, args, call.optimizer, access.schedules, call.train_dataset, options, call.training_callback
+    )
     if call.val_dataset:
         access.job.evaluator = TrainerEvaluator(
             call.model,
             call.optimizer,
-            _drop_incomplete_step(args),
+            drop_incomplete_step(args),
             call.training_callback,
             dataset=call.val_dataset,
             loss=call.loss,
             iterate_batches=call.iterate_batches,
         )
     return access.job
-
-
-def _drop_incomplete_step(args: mlx_trainer.TrainingArgs) -> mlx_trainer.TrainingArgs:
-    """Return a copy of ``args`` without the last iterations that are too few for an optimizer step."""
-    return replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
 
 
 def _identify(

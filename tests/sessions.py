@@ -25,7 +25,10 @@ def whole(model: Model) -> FragmentLayout:
 
 
 class RecordingSession:
-    """Records its calls in place of a session or its participant. At step ``n``, it sets all parameters to ``commits[n]``."""
+    """Records its calls in place of a session or its participant.
+
+    At step ``n``, it sets all parameters to ``commits[n]``.
+    """
 
     node = "a"
     mailbox_url = "memory://"

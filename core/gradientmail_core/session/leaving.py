@@ -292,7 +292,7 @@ def _aggregate_for_others(parts: Parts, joined: Joined, pause: Callable[[], Abst
 
 
 class _Session(Protocol):
-    """The methods of a :class:`Participant` that :class:`Exit` calls, because they also end its loop and its job."""
+    """The methods of a :class:`Participant` that :class:`Exit` calls. They also end its loop and its job."""
 
     def close(self) -> None: ...
 

@@ -51,7 +51,8 @@ def test_flags_reach_a_plain_loop(tmp_path):
     program = """
 import torch, gradientmail_core
 with gradientmail_core.Session(torch.nn.Linear(1, 1), mailbox="run") as session:
-    print(session.node, session.participant._parts.algorithm.prefer, session._own_order, session.participant._host.timeouts.lease)
+    leader = session.participant
+    print(session.node, leader._parts.algorithm.prefer, leader._own_order, leader._host.timeouts.lease)
 """
     flags = "--node a --prefer speed --max-cost 3/day --no-own-order --lease-timeout 2m"
     output, errors = launch(tmp_path, *flags.split(), "--", sys.executable, "-c", program).communicate(timeout=120)

@@ -1,10 +1,8 @@
-"""The strategy's work with ``split_work``, where the nodes share the steps of one training: the job."""
+"""The strategy's work before and after a job, in which the nodes share the steps of one training."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, cast
-
-from torch.optim import Optimizer
+from typing import TYPE_CHECKING, cast
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.plugin import TrainerOptions, Training
@@ -15,18 +13,18 @@ from gradientmail_lightning.lightning_access import LightningAccess
 from gradientmail_lightning.messages import Messages
 from gradientmail_lightning.script_hooks import watching_state
 from gradientmail_lightning.small_batches import SmallEvaluations
-from gradientmail_lightning.split_work import TrainerJob
+from gradientmail_lightning.split_work import TrainerJob, get_job
 from gradientmail_lightning.step_fit import TrainerFit
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
 
-class SharedJob:
+class JobSetup:
     """Prepares a trainer to share its steps with other nodes (``split_work``), and cleans up afterwards.
 
     The strategy has one for all its trainings, and calls it from its hooks. While the node is in a job, a
-    :class:`TrainerJob` takes the trainer through the steps; it is ``current``. Without ``split_work``, the strategy
+    :class:`TrainerJob` takes the trainer through the steps. Without ``split_work``, the strategy
     calls neither ``wrap_loader`` nor ``begin_training``, and the other methods have no effect.
     """
 
@@ -46,11 +44,6 @@ class SharedJob:
     def is_enabled(self) -> bool:
         """Whether the nodes share the steps. It turns False if a lone node has to continue with its own loop."""
         return self._training.splits_work
-
-    @property
-    def current(self) -> TrainerJob | None:
-        """The trainer's part in the job; None while the node isn't in a job."""
-        return cast("TrainerJob | None", self._training.job)
 
     # -- before training -----------------------------------------------------------------------------------
 
@@ -102,7 +95,7 @@ class SharedJob:
             join(trainer)
 
     def prepare_join(self, trainer: "Trainer", access: LightningAccess, saved: Mapping[str, object]) -> None:
-        """Create the trainer's part in the job as ``access.job``, and restore what :meth:`state_dict` has ``saved``.
+        """Create the trainer's part in the job as ``access.job``, and restore what a checkpoint has ``saved``.
 
         Raises:
             ConfigurationError: If the trainer's steps can't be shared.
@@ -115,38 +108,13 @@ class SharedJob:
 
     # -- while training ------------------------------------------------------------------------------------
 
-    def on_train_start(self) -> None:
-        """Wait for the node's first step, and move the trainer there. All callbacks have begun by now."""
-        if self.current is not None:
-            self.current.catch_up()
-
-    def on_train_batch_start(self, batch: object) -> None:
-        """Watch the script's sums. If this node trains the batch, set the ``global_step`` that its step should see."""
-        job = self.current
-        if job is None:
-            return
-        job.sums.begin(is_followed=job.is_following)
-        if not job.is_following:
-            job.hooks.show_missed(batch)
-
-    def weigh(self, output: Any) -> Any:
-        """Return the ``output`` of a training step, with its loss weighted if it is that of a piece of a batch."""
-        job = self.current
-        return output if job is None or job.small_batches is None else job.small_batches.weigh(output)
-
     def note_failure(self, trainer: "Trainer", error: BaseException) -> None:
         """If the trainer has run out of memory, tell the launcher with which batches."""
-        job = self.current
+        job = get_job(self._training)
         if self._is_evaluating or trainer.predicting:
             report_shortage(error, "evaluation", self._evaluations.batch)
         elif job is not None:
             report_shortage(error, "training", job.small_batches.cutter.largest if job.small_batches else 0)
-
-    def note_manual_step(self, optimizer: Optimizer) -> None:
-        """In manual optimization, report an optimizer's step to the check for accumulated gradients."""
-        job = self.current
-        if job is not None and job.manual is not None:
-            job.manual.watch.note_step(optimizer)
 
     @contextmanager
     def watching_validation(self, trainer: "Trainer") -> Iterator[None]:
@@ -163,32 +131,12 @@ class SharedJob:
             yield
             self._is_evaluating = False
 
-    # -- checkpoints ---------------------------------------------------------------------------------------
-
-    @property
-    def real_loop_state(self) -> object:
-        """The trainer's real counters while it shows an earlier step to handle that step's validation; else None."""
-        return self.current.decisions.real_loop_state if self.current is not None else None
-
-    @property
-    def holds_scored_model(self) -> bool:
-        """Whether the model has the merged parameters of a validation, after other nodes have trained steps, too."""
-        job = self.current
-        return self._training.holds_scored_model and job is not None and job.driver.data.has_jumped
-
-    def state_dict(self) -> dict[str, object]:
-        """Return up to which steps the trainer has handled validation results; empty unless the job shares them."""
-        job = self.current
-        if job is None or job.driver.evaluations is None:
-            return {}
-        return {"decisions": dict(job.decisions.reached)}
-
     # -- after training ------------------------------------------------------------------------------------
 
     @contextmanager
     def leaving(self) -> Iterator[None]:
         """Return the context for leaving the run. Its end prepares :meth:`on_train_end`, if the node was in a job."""
-        job = self.current
+        job = get_job(self._training)
         yield
         if job is not None:
             self._share_final_weights = job.watch_end()
