@@ -143,8 +143,6 @@ class Hooks(ImportHooks):
             ACCELERATE_LAUNCH: _grant_grace_period,
             "gradientmail_hf.accelerate": self._yield_to_session,
             "gradientmail_core.session.session": lambda module: self._patch_join(module.Session),
-            "gradientmail_core.session.node_session": lambda module: self._patch_join(module.NodeSession),
-            "gradientmail_core.session.distributed_session": lambda module: self._patch_join(module.DistributedSession),
         }
         super().__init__(changes)
 
