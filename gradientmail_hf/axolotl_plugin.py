@@ -15,8 +15,7 @@ from pydantic import BaseModel
 from transformers import Trainer
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.session.runtime.environment_variables import algorithm_from_settings
-from gradientmail_core.utils.user_text import ENV_PREFIX
+from gradientmail_core.plugin import ENV_PREFIX, algorithm_from_settings
 from gradientmail_hf.callback import GradientMailCallback
 from gradientmail_hf.launched import has_callback
 

@@ -23,19 +23,21 @@ from pathlib import Path
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core import ConfigurationError, Mailbox
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.adapters.torch.start_hooks import StartHooks
-from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.events import Callback
-from gradientmail_core.plugin import TrainerOptions, Training
-from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.driver.first_day import make_clock
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.tensors.batchnorm_buffers import BufferMode
+from gradientmail_core.plugin import (
+    DEFAULT_EVALUATION,
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    PROGRESS_TIMEOUT,
+    Algorithm,
+    BufferMode,
+    Callback,
+    EvaluationMode,
+    HostsLike,
+    TrainerOptions,
+    Training,
+    reject_misplaced_settings,
+)
+from gradientmail_core.plugin.torch import StartHooks, ask_leader, make_clock, new_node_name, resume_node_name
 from gradientmail_hf import console, internals
 from gradientmail_hf.completions import warn_if_base_drifts
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress

@@ -18,9 +18,8 @@ from typing import Final
 from transformers import Trainer
 
 from gradientmail_core import RunMismatch
-from gradientmail_core.plugin import JobLoop
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.protocol.step_shape import StepShape
+from gradientmail_core.plugin import JobLoop, StepShape
+from gradientmail_core.plugin.torch import replacing
 from gradientmail_hf.internals import BATCH_COUNT, COMPLETIONS, GENERATOR_STEP
 
 logger = logging.getLogger("gradientmail")

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from transformers import PrinterCallback, ProgressCallback, Trainer
 
-from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
-from gradientmail_core.utils.terminal import print_records_as_messages
+from gradientmail_core.plugin import METRIC_PREFIX, print_records_as_messages
 
 # The plugin's messages go through this child of the logger of transformers.
 print_records_as_messages(logging.getLogger("transformers.gradientmail"))

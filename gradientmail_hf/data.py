@@ -26,17 +26,15 @@ from torch.utils.data import (
 )
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.data.torch_elastic_batches import (
+from gradientmail_core.plugin.torch import (
     CommonOrder,
     ElasticBatchSampler,
-    make_elastic,
-    why_not_resizable,
-)
-from gradientmail_core.adapters.data.torch_sampler_seeding import (
     ShiftedSampler,
+    make_elastic,
     seed_generator,
     seeds_itself,
     shift_batches,
+    why_not_resizable,
 )
 
 logger = logging.getLogger("gradientmail")

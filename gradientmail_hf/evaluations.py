@@ -15,14 +15,20 @@ from typing import Any
 from accelerate.utils import broadcast_object_list
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.plugin import EvaluationPlan, Job, JobLoop, Monitor, Outcome, Result
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator
-from gradientmail_core.protocol.decision_log import Call
-from gradientmail_core.session.driver.callback_states import Stateful
-from gradientmail_core.session.driver.evaluator import copy_metrics
-from gradientmail_core.session.driver.shared_evaluations import SharedEvaluations
-from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
+from gradientmail_core.plugin import (
+    METRIC_PREFIX,
+    Call,
+    EvaluationPlan,
+    Job,
+    JobLoop,
+    Monitor,
+    Outcome,
+    Result,
+    SharedEvaluations,
+    Stateful,
+    copy_metrics,
+)
+from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator, replacing
 from gradientmail_hf import internals
 from gradientmail_hf.own_stops import deferring_own_stops
 from gradientmail_hf.script_hooks import RESULT_HOOKS, find_listeners, list_stateful

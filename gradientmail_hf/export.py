@@ -21,7 +21,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from gradientmail_core import ConfigurationError, GradientMailError, SchemaMismatch
-from gradientmail_core.session.admin.download import CommittedModel
+from gradientmail_core.plugin import CommittedModel
 
 _ADAPTER_CONFIG: Final = "adapter_config.json"
 _ADAPTER_WEIGHTS: Final = "adapter_model.safetensors"

@@ -24,10 +24,8 @@ from transformers.trainer_callback import DefaultFlowCallback
 from transformers.utils import chat_template_utils
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin import check_internals
-from gradientmail_core.plugin.tested_versions import warn_if_untested
-from gradientmail_core.session.runtime.environment_variables import LAUNCHED
+from gradientmail_core.plugin import LAUNCHED, check_internals, warn_if_untested
+from gradientmail_core.plugin.torch import is_a
 
 Method: TypeAlias = Callable[..., object]
 

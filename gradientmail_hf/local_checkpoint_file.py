@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.compat.tape.translation import translate_progress
-from gradientmail_core.protocol.node_names import check_node_id
+from gradientmail_core.plugin import check_node_id, translate_progress
 
 logger = logging.getLogger("gradientmail")
 

@@ -10,8 +10,7 @@ from typing import Any, ClassVar
 
 from transformers import Trainer, TrainerControl, TrainerState
 
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.stop_causes import WatchedMetrics, describe_stop
+from gradientmail_core.plugin.torch import WatchedMetrics, describe_stop, replacing
 from gradientmail_hf.script_hooks import RESULT_HOOKS, find_deciders
 
 

@@ -11,8 +11,7 @@ from typing import Final
 from accelerate.utils import broadcast_object_list
 from transformers import EarlyStoppingCallback, Trainer
 
-from gradientmail_core.plugin import Past
-from gradientmail_core.plugin.past import Download, copy_numbers
+from gradientmail_core.plugin import Download, Past, copy_numbers
 from gradientmail_core.plugin.torch import adopt_plateau, describe_plateau
 
 _MODEL_FILE: Final = re.compile(r"[\w-]+\.safetensors(\.index\.json)?|(adapter_config|trainer_state)\.json")

@@ -15,9 +15,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 from transformers import Trainer
 
-from gradientmail_core.adapters.data.torch_sampler_seeding import ShiftedSampler
-from gradientmail_core.adapters.torch.checkpoint import Stateful, TorchCheckpoint, decode_value, set_random_state
-from gradientmail_core.protocol.saved_state import SavedState
+from gradientmail_core.plugin import SavedState
+from gradientmail_core.plugin.torch import ShiftedSampler, Stateful, TorchCheckpoint, decode_value, set_random_state
 from gradientmail_hf.data import sampler_of, unwrap_loader
 from gradientmail_hf.internals import restart_token_speed
 

@@ -6,8 +6,7 @@ from typing import Any, Final
 from transformers import Trainer, TrainerState
 
 from gradientmail_core import Session
-from gradientmail_core.plugin import Training
-from gradientmail_core.session.runtime.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
+from gradientmail_core.plugin import METRIC_PREFIX, PROGRESS_BAR_METRICS, Training
 
 _TOTALS: Final = ("epoch", "num_tokens", "num_input_tokens_seen", "train_runtime")
 """These logs count from the start, so a mean of all machines would say nothing."""

@@ -10,12 +10,8 @@ from typing import Final
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_callback import ExportableState
 
-from gradientmail_core.plugin import TrainerOptions
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.step_hooks import StepHooks, overrides
-from gradientmail_core.script_reader.missed_steps import MissedSteps, find_last_periodic_steps, find_switches
-from gradientmail_core.script_reader.step_condition import find_conditions
-from gradientmail_core.session.driver.callback_states import Stateful
+from gradientmail_core.plugin import Stateful, StepHooks, TrainerOptions, find_conditions, overrides
+from gradientmail_core.plugin.torch import MissedSteps, find_last_periodic_steps, find_switches, replacing
 from gradientmail_hf.internals import EVALUATE, FINISH_STEP
 
 RESULT_HOOKS: Final = ("on_log", "on_evaluate")

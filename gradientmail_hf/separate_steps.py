@@ -6,10 +6,8 @@ from collections.abc import Mapping
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core import Session
-from gradientmail_core.adapters.data.torch_elastic_batches import CommonOrder
-from gradientmail_core.adapters.data.torch_sampler_seeding import describe_fixed_order
-from gradientmail_core.plugin import TrainerOptions
-from gradientmail_core.session.runtime.step_plan import describe_overtaken
+from gradientmail_core.plugin import TrainerOptions, describe_overtaken
+from gradientmail_core.plugin.torch import CommonOrder, describe_fixed_order
 from gradientmail_hf import data, late_join
 from gradientmail_hf.internals import Method
 from gradientmail_hf.local_checkpoint_file import Progress

@@ -6,15 +6,8 @@ from pathlib import Path
 from accelerate.utils import broadcast_object_list
 from transformers import Trainer, TrainingArguments
 
-from gradientmail_core.adapters.file_claims import holding_file_lock
-from gradientmail_core.plugin import Training
-from gradientmail_core.session.outputs.once import Once
-from gradientmail_core.session.outputs.shared_outputs import (
-    TRAINER_FOLDERS,
-    OutputFolders,
-    elect_uploader,
-    make_upload_task,
-)
+from gradientmail_core.plugin import TRAINER_FOLDERS, Once, OutputFolders, Training, elect_uploader, make_upload_task
+from gradientmail_core.plugin.torch import holding_file_lock
 from gradientmail_hf import internals
 from gradientmail_hf.trainer_access import logger
 

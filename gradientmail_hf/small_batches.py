@@ -9,16 +9,23 @@ from typing import Any, Final
 from torch import Tensor
 from transformers import Trainer
 
-from gradientmail_core.adapters.data.batch_cutter import BatchCutter
-from gradientmail_core.adapters.data.loader_source import describe_loader, find_indexed
-from gradientmail_core.adapters.data.piece_weights import PieceWeights, scale_loss
-from gradientmail_core.adapters.torch.loss_graph import read_terms
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin.attributes import do_nothing, replacing
-from gradientmail_core.plugin.memory_shortage import count_halvings, report_shortage, shrink_batch
-from gradientmail_core.plugin.torch import TorchAccess
-from gradientmail_core.plugin.torch_trial import TorchTrial
-from gradientmail_core.protocol.step_shape import StepShape
+from gradientmail_core.plugin import StepShape
+from gradientmail_core.plugin.torch import (
+    BatchCutter,
+    PieceWeights,
+    TorchAccess,
+    TorchTrial,
+    count_halvings,
+    describe_loader,
+    do_nothing,
+    find_indexed,
+    is_a,
+    read_terms,
+    replacing,
+    report_shortage,
+    scale_loss,
+    shrink_batch,
+)
 from gradientmail_hf.internals import COMPLETIONS, Method, find_module
 
 _PAIRING_LOSSES: Final = (

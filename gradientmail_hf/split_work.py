@@ -16,15 +16,18 @@ from accelerate.utils import broadcast_object_list
 from torch import Tensor
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.adapters.data.loader_source import count_dataset, find_ranks, open_loader
-from gradientmail_core.adapters.torch.lr_schedules import TrainerSchedules
-from gradientmail_core.adapters.torch.trainer_profile import profile_trainer
-from gradientmail_core.job.position import AwaitedSteps
-from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Jump, Saving, Train
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.memory_shortage import report_shortage
-from gradientmail_core.plugin.own_sums import OwnSums
-from gradientmail_core.plugin.torch import check_schedules
+from gradientmail_core.plugin import AwaitedSteps, Follow, Interval, Job, JobLoop, JobPlan, Jump, Saving, Train
+from gradientmail_core.plugin.torch import (
+    OwnSums,
+    TrainerSchedules,
+    check_schedules,
+    count_dataset,
+    find_ranks,
+    open_loader,
+    profile_trainer,
+    replacing,
+    report_shortage,
+)
 from gradientmail_hf.completions import Completions
 from gradientmail_hf.evaluations import TrainerEvaluator
 from gradientmail_hf.internals import (

@@ -15,14 +15,18 @@ from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from gradientmail_core import RunMismatch
-from gradientmail_core.adapters.data.dealt_stream import WHOLE_DATASET
-from gradientmail_core.adapters.data.loader_source import PACKING_SPREAD, count_dataset, describe_loader
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.plugin import TrainerOptions, Training
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.memory_shortage import count_halvings, shrink_batch
-from gradientmail_core.plugin.step_fit import StepFit
-from gradientmail_core.protocol.step_shape import StepShape, make_step_mismatch
+from gradientmail_core.plugin import StepShape, TrainerOptions, Training, make_step_mismatch
+from gradientmail_core.plugin.torch import (
+    PACKING_SPREAD,
+    WHOLE_DATASET,
+    StepFit,
+    ask_leader,
+    count_dataset,
+    count_halvings,
+    describe_loader,
+    replacing,
+    shrink_batch,
+)
 from gradientmail_hf.completions import count_served_batches
 from gradientmail_hf.internals import BATCH_SIZE, COMPLETIONS, STEPS_ON_REST, TRAINING_LOOP, Method, wrap_method
 

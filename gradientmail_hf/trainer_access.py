@@ -11,19 +11,29 @@ from transformers import Trainer, TrainerState
 from transformers.utils import logging as transformers_logging
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.data.stream_source import fingerprint
-from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
-from gradientmail_core.adapters.description.torch_description import describe_held_out
-from gradientmail_core.adapters.torch.distributed import TorchProcesses
-from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.adapters.torch.optimizer_step_hooks import is_skipped, reports_steps
-from gradientmail_core.plugin import Identity, JobLoop, TrainerOptions, Training
-from gradientmail_core.plugin.torch import TorchAccess
-from gradientmail_core.protocol.description_record import Description
-from gradientmail_core.session.processes import NodeProcesses, SingleProcess
-from gradientmail_core.session.trainings.earlier_trainings import Recipe
-from gradientmail_core.session.trainings.evidence import add_command
-from gradientmail_core.session.trainings.machine_options import select_values
+from gradientmail_core.plugin import (
+    Description,
+    Identity,
+    JobLoop,
+    NodeProcesses,
+    Recipe,
+    SingleProcess,
+    TrainerOptions,
+    Training,
+    add_command,
+    fingerprint,
+    is_skipped,
+    reports_steps,
+    select_values,
+)
+from gradientmail_core.plugin.torch import (
+    TorchAccess,
+    TorchModel,
+    TorchProcesses,
+    describe_held_out,
+    describe_tokenizer,
+    select_fields,
+)
 from gradientmail_hf.completions import count_block_steps
 from gradientmail_hf.internals import BATCH_COUNT, COMPLETIONS, find_module, start_averages_at
 from gradientmail_hf.late_join import FastForward, fast_forward_trainer

@@ -9,12 +9,8 @@ import torch
 from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_callback import ExportableState
 
-from gradientmail_core.adapters.torch.late_copies import LateCopy
-from gradientmail_core.job.log_history import Entry
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.tracker_runs import find_tracker_run
-from gradientmail_core.protocol.log_reports import Value, is_amount, is_storable
-from gradientmail_core.session.driver.shared_log import END, SharedLog
+from gradientmail_core.plugin import END, Entry, SharedLog, Value, is_amount, is_storable
+from gradientmail_core.plugin.torch import LateCopy, find_tracker_run, replacing
 from gradientmail_hf.internals import TRAINED_TOKENS, restart_token_speed
 from gradientmail_hf.script_hooks import find_loggers, is_script_logger
 

@@ -9,7 +9,7 @@ from transformers import Trainer, TrainerControl
 from transformers.trainer_utils import TrainOutput
 
 from gradientmail_core.plugin import TrainerOptions
-from gradientmail_core.plugin.attributes import replacing
+from gradientmail_core.plugin.torch import replacing
 from gradientmail_hf import internals
 from gradientmail_hf.completions import outdate_generator
 from gradientmail_hf.evaluations import skip_without_metrics

@@ -6,10 +6,8 @@ from typing import TypeAlias
 
 from transformers import Trainer, TrainerState
 
-from gradientmail_core.adapters.data.torch_batches import measure_batch
-from gradientmail_core.adapters.data.torch_elastic_batches import ElasticBatchSampler
-from gradientmail_core.plugin import JobLoop, TrainerOptions, Training
-from gradientmail_core.session.trainings.stage import Stage
+from gradientmail_core.plugin import JobLoop, Stage, TrainerOptions, Training
+from gradientmail_core.plugin.torch import ElasticBatchSampler, measure_batch
 from gradientmail_hf.internals import Method
 from gradientmail_hf.local_checkpoint_file import Progress
 from gradientmail_hf.remote_checkpoint_contents import DataPosition
@@ -176,8 +174,8 @@ class TrainerRun:
 
     def abort(self, reason: str | BaseException) -> None:
         """Leave the run at once, without a last merge, and give the trainer its own ``output_dir`` back."""
-        if isinstance(reason, BaseException) and isinstance(job := self.training.job, TrainingMode):
-            job.note_failure(reason)
+        if isinstance(reason, BaseException) and self.training.job is not None:
+            self.training.job.note_failure(reason)
         self.metrics.awaits_summary = False
         self._forget_training()
         self.output_directory.release()

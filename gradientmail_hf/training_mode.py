@@ -5,7 +5,7 @@ from typing import Any
 
 from transformers import TrainerControl, TrainerState
 
-from gradientmail_core.plugin.attributes import do_nothing
+from gradientmail_core.plugin.torch import do_nothing
 from gradientmail_hf.internals import Method
 from gradientmail_hf.local_checkpoint_file import Progress
 from gradientmail_hf.trainer_access import HfAccess
@@ -41,9 +41,6 @@ class TrainingMode:
 
     def after_join(self, access: HfAccess, node_name: str, progress: Progress | None) -> None:
         """Called right after the node has joined. ``progress`` is from the checkpoint that the trainer resumes from."""
-
-    def note_failure(self, error: BaseException) -> None:
-        """Called when an exception ends the training, before the node leaves."""
 
     # -- the trainer's events ------------------------------------------------------------------------------
 

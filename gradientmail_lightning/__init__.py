@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from gradientmail_core import DiLoCo, Hosts
-from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
+from gradientmail_core.plugin.torch import SharedQueueDataset
 from gradientmail_lightning.yaml_keys import accept_bare_on
 
 if TYPE_CHECKING or find_spec("lightning") is not None:

@@ -7,7 +7,7 @@ others add their name to it.
 import logging
 from typing import TYPE_CHECKING, cast
 
-from gradientmail_core.session.outputs.shared_outputs import UNTOUCHED_FOLDERS, OutputFolders
+from gradientmail_core.plugin import UNTOUCHED_FOLDERS, OutputFolders
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

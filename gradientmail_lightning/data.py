@@ -15,14 +15,17 @@ from typing import cast
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from gradientmail_core.adapters.data.torch_elastic_batches import (
+from gradientmail_core.plugin.torch import (
     BatchSizeFn,
     ElasticBatchSampler,
     make_elastic,
+    seed_of,
+    seed_sampler,
+    shift_batches,
     why_not_resizable,
+    with_batches,
+    with_own_sampler,
 )
-from gradientmail_core.adapters.data.torch_loader_copies import with_batches
-from gradientmail_core.adapters.data.torch_sampler_seeding import seed_of, seed_sampler, shift_batches, with_own_sampler
 
 
 class ShuffledLoaders:

@@ -9,10 +9,8 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin import Interval
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.utils.arithmetic import ceil_div
+from gradientmail_core.plugin import Interval, ceil_div
+from gradientmail_core.plugin.torch import is_a, replacing
 from gradientmail_lightning import internals
 from gradientmail_lightning.own_stops import OwnStops
 from gradientmail_lightning.trainer_settings import get_callbacks

@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from gradientmail_core.adapters.torch.deepspeed import Untyped
+from gradientmail_core.plugin.torch import Untyped
 from gradientmail_lightning.process_mixins import MultiProcessMixin
 
 if TYPE_CHECKING:

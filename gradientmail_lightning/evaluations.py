@@ -12,15 +12,19 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin import EvaluationPlan, JobLoop, Monitor, Outcome, Result
-from gradientmail_core.plugin.attributes import do_nothing, replacing
-from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator
-from gradientmail_core.protocol.decision_log import Call
-from gradientmail_core.session.driver.callback_states import Stateful
-from gradientmail_core.session.driver.evaluator import copy_metrics
-from gradientmail_core.session.driver.shared_evaluations import SharedEvaluations
-from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
+from gradientmail_core.plugin import (
+    METRIC_PREFIX,
+    Call,
+    EvaluationPlan,
+    JobLoop,
+    Monitor,
+    Outcome,
+    Result,
+    SharedEvaluations,
+    Stateful,
+    copy_metrics,
+)
+from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator, do_nothing, is_a, replacing
 from gradientmail_lightning import internals
 from gradientmail_lightning.decisions import TrainerDecisions
 from gradientmail_lightning.script_hooks import RESULT_HOOKS, VALIDATING_HOOKS, find_own, saves_each_score

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Final, cast
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
-from gradientmail_core.adapters.data.torch_elastic_batches import CommonOrder, ElasticBatchSampler
-from gradientmail_core.adapters.data.torch_sampler_seeding import seed_of, seed_sampler, with_own_sampler
+from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, seed_of, seed_sampler, with_own_sampler
 from gradientmail_lightning.internals import count_epoch_batches
 from gradientmail_lightning.trainer_settings import get_settings
 

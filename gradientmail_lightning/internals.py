@@ -18,11 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin import check_internals
-from gradientmail_core.plugin.attributes import do_nothing, replacing
-from gradientmail_core.plugin.stop_causes import WatchedMetrics
-from gradientmail_core.session.runtime.signals.sigterm import TERMINATION
+from gradientmail_core.plugin import TERMINATION, check_internals
+from gradientmail_core.plugin.torch import WatchedMetrics, do_nothing, is_a, replacing
 from gradientmail_lightning.trainer_settings import get_callbacks
 
 if TYPE_CHECKING:

@@ -5,8 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin.attributes import replacing
+from gradientmail_core.plugin.torch import is_a, replacing
 from gradientmail_lightning import internals
 from gradientmail_lightning.step_fit import TrainerFit
 from gradientmail_lightning.train_data import TrainData

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.plugin import TrainerOptions, Training
-from gradientmail_core.plugin.memory_shortage import report_shortage
+from gradientmail_core.plugin.torch import report_shortage
 from gradientmail_lightning import internals
 from gradientmail_lightning.job_loader import JobLoader, hiding_count, list_stand_ins
 from gradientmail_lightning.lightning_access import LightningAccess
@@ -110,11 +110,10 @@ class JobSetup:
 
     def note_failure(self, trainer: "Trainer", error: BaseException) -> None:
         """If the trainer has run out of memory, tell the launcher with which batches."""
-        job = get_job(self._training)
         if self._is_evaluating or trainer.predicting:
             report_shortage(error, "evaluation", self._evaluations.batch)
-        elif job is not None:
-            report_shortage(error, "training", job.small_batches.cutter.largest if job.small_batches else 0)
+        elif self._training.job is not None:
+            self._training.job.note_failure(error)
 
     @contextmanager
     def watching_validation(self, trainer: "Trainer") -> Iterator[None]:

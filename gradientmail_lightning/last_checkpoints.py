@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from gradientmail_core.adapters.torch.model import TorchModel
+from gradientmail_core.plugin.torch import TorchModel
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -4,14 +4,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol
 
-from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer
-from gradientmail_core.adapters.description.torch_description import describe_held_out
-from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.plugin import Identity, TrainerOptions
-from gradientmail_core.plugin.torch import TorchAccess
-from gradientmail_core.protocol.description_record import Description
-from gradientmail_core.session.processes import NodeProcesses
-from gradientmail_core.session.trainings.evidence import add_command
+from gradientmail_core.plugin import Description, Identity, NodeProcesses, TrainerOptions, add_command
+from gradientmail_core.plugin.torch import TorchAccess, TorchModel, describe_held_out, describe_tokenizer
 from gradientmail_lightning import internals
 from gradientmail_lightning.late_join import count_steps
 from gradientmail_lightning.messages import Messages

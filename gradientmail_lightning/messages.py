@@ -3,7 +3,7 @@
 import logging
 from typing import TYPE_CHECKING
 
-from gradientmail_core.utils.terminal import print_records_as_messages
+from gradientmail_core.plugin import print_records_as_messages
 
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import Strategy

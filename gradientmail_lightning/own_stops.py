@@ -4,9 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.stop_causes import describe_stop
+from gradientmail_core.plugin.torch import describe_stop, is_a, replacing
 from gradientmail_lightning import internals
 from gradientmail_lightning.script_hooks import RESULT_HOOKS, VALIDATING_HOOKS, find_own
 from gradientmail_lightning.trainer_settings import get_callbacks, get_settings

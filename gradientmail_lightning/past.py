@@ -11,11 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import torch
 from safetensors.torch import load_file, save_file
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin import Past
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.past import Download
-from gradientmail_core.plugin.torch import adopt_plateau, describe_plateau
+from gradientmail_core.plugin import Download, Past
+from gradientmail_core.plugin.torch import adopt_plateau, describe_plateau, is_a, replacing
 from gradientmail_lightning.decisions import is_monitoring
 from gradientmail_lightning.trainer_settings import get_callbacks
 

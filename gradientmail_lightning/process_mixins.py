@@ -6,9 +6,8 @@ from typing import Any, cast
 import torch
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.torch.distributed import TorchProcesses
-from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.session.processes import NodeProcesses
+from gradientmail_core.plugin import NodeProcesses
+from gradientmail_core.plugin.torch import TorchModel, TorchProcesses
 from gradientmail_lightning.strategy import GradientMailMixin
 
 

@@ -13,8 +13,17 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
 from gradientmail_core import ConfigurationError, Event, Mailbox
-from gradientmail_core.adapters.torch.checkpoint import (
+from gradientmail_core.plugin import (
+    Array,
+    Callback,
+    RemoteCheckpointSkipped,
+    SavedState,
+    combine_callbacks,
+    download_remote_checkpoint,
+)
+from gradientmail_core.plugin.torch import (
     OptimizerState,
+    ask_leader,
     check_state_names,
     decode_value,
     encode_value,
@@ -22,10 +31,6 @@ from gradientmail_core.adapters.torch.checkpoint import (
     set_random_state,
     trainable_state_names,
 )
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.events import Callback, RemoteCheckpointSkipped, combine_callbacks
-from gradientmail_core.protocol.saved_state import Array, SavedState
-from gradientmail_core.session.admin.download import download_remote_checkpoint
 from gradientmail_lightning import internals
 
 if TYPE_CHECKING:

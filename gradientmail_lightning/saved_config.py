@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from fsspec.core import url_to_fs
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
+from gradientmail_core.plugin.torch import is_a
 from gradientmail_lightning.trainer_settings import get_callbacks
 
 if TYPE_CHECKING:

@@ -6,10 +6,8 @@ from contextlib import contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin.step_hooks import StepHooks, overrides
-from gradientmail_core.script_reader.missed_steps import MissedSteps, find_switches
-from gradientmail_core.script_reader.step_condition import find_conditions
+from gradientmail_core.plugin import StepHooks, find_conditions, overrides
+from gradientmail_core.plugin.torch import MissedSteps, find_switches, is_a
 from gradientmail_lightning import internals
 from gradientmail_lightning.trainer_settings import get_callbacks
 

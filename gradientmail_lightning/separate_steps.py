@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 from torch.utils.data import DataLoader
 
 from gradientmail_core import Session
-from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
-from gradientmail_core.adapters.data.torch_elastic_batches import CommonOrder
-from gradientmail_core.adapters.data.torch_sampler_seeding import describe_fixed_order
 from gradientmail_core.plugin import TrainerOptions, Training
+from gradientmail_core.plugin.torch import CommonOrder, SharedQueueDataset, describe_fixed_order
 from gradientmail_lightning import internals
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.global_batch_order import follow_common_order

@@ -17,16 +17,14 @@ from typing import TYPE_CHECKING, TypeAlias
 from torch.utils.data import DataLoader
 
 from gradientmail_core import ConfigurationError, DiLoCo, Session
-from gradientmail_core.adapters.data.shared_queue_dataset import (
+from gradientmail_core.plugin import Algorithm, Participant, SharedPasses
+from gradientmail_core.plugin.torch import (
+    BatchSizeFn,
     SharedQueueDataset,
     is_shuffled,
     slice_for_process,
     with_shared_samples,
 )
-from gradientmail_core.adapters.data.torch_elastic_batches import BatchSizeFn
-from gradientmail_core.patterns.shared_passes import SharedPasses
-from gradientmail_core.session.participant import Participant
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_lightning.internals import interruptible_waits
 from gradientmail_lightning.late_join import fast_forward_epochs
 

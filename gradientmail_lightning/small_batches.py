@@ -8,15 +8,21 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from torch.utils.data import BatchSampler, DataLoader
 
-from gradientmail_core.adapters.data.batch_cutter import BatchCutter
-from gradientmail_core.adapters.data.loader_source import find_indexed
-from gradientmail_core.adapters.data.piece_weights import PieceWeights, scale_loss
-from gradientmail_core.adapters.data.torch_loader_copies import resize_batches, with_parts
-from gradientmail_core.adapters.torch.loss_graph import read_terms
-from gradientmail_core.plugin.attributes import do_nothing, replacing
-from gradientmail_core.plugin.memory_shortage import count_halvings, shrink_batch
-from gradientmail_core.plugin.torch import TorchAccess
-from gradientmail_core.plugin.torch_trial import TorchTrial
+from gradientmail_core.plugin.torch import (
+    BatchCutter,
+    PieceWeights,
+    TorchAccess,
+    TorchTrial,
+    count_halvings,
+    do_nothing,
+    find_indexed,
+    read_terms,
+    replacing,
+    resize_batches,
+    scale_loss,
+    shrink_batch,
+    with_parts,
+)
 from gradientmail_lightning import internals
 
 if TYPE_CHECKING:

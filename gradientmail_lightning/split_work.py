@@ -12,21 +12,37 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.data.group_source import open_group
-from gradientmail_core.adapters.data.loader_group import LoaderGroup
-from gradientmail_core.adapters.data.loader_source import count_dataset, find_ranks, open_loader
-from gradientmail_core.adapters.data.stream_length import read_first
-from gradientmail_core.adapters.torch.lr_schedules import ScriptSchedules, TrainerSchedules
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.adapters.torch.start_hooks import StartHooks
-from gradientmail_core.adapters.torch.trainer_profile import profile_trainer
-from gradientmail_core.job.position import AwaitedSteps
-from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Saving, Train, Training
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.own_sums import OwnSums
-from gradientmail_core.plugin.torch import TorchAccess, check_schedules
-from gradientmail_core.plugin.torch_trial import TorchTrial
-from gradientmail_core.utils.arithmetic import ceil_div
+from gradientmail_core.plugin import (
+    AwaitedSteps,
+    Follow,
+    Interval,
+    Job,
+    JobLoop,
+    JobPlan,
+    Saving,
+    Train,
+    Training,
+    ceil_div,
+)
+from gradientmail_core.plugin.torch import (
+    LoaderGroup,
+    OwnSums,
+    ScriptSchedules,
+    StartHooks,
+    TorchAccess,
+    TorchTrial,
+    TrainerSchedules,
+    check_schedules,
+    count_dataset,
+    find_ranks,
+    is_a,
+    open_group,
+    open_loader,
+    profile_trainer,
+    read_first,
+    replacing,
+    report_shortage,
+)
 from gradientmail_lightning import internals
 from gradientmail_lightning.decisions import TrainerDecisions
 from gradientmail_lightning.evaluations import TrainerEvaluator
@@ -350,6 +366,10 @@ class TrainerJob(JobLoop):
         self._undo_batch_changes()
         if isinstance(self._schedules, ScriptSchedules):
             self._schedules.finish_step(is_usual=not self._trainer.is_last_batch)
+
+    def note_failure(self, error: BaseException) -> None:
+        """If the trainer has run out of memory, tell the launcher with which batches."""
+        report_shortage(error, "training", self.small_batches.cutter.largest if self.small_batches else 0)
 
     def wait_at_end(self) -> None:
         """After the job's last step, wait until the job has ended.

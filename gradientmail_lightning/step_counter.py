@@ -13,11 +13,15 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from gradientmail_core import Session
-from gradientmail_core.adapters.data.torch_batches import measure_batch
-from gradientmail_core.adapters.torch.optimizer_step_hooks import is_skipped, reports_steps
-from gradientmail_core.plugin import Training
-from gradientmail_core.session.runtime.metrics import MERGE_METRICS, METRIC_PREFIX
-from gradientmail_core.session.runtime.step_plan import describe_overtaken
+from gradientmail_core.plugin import (
+    MERGE_METRICS,
+    METRIC_PREFIX,
+    Training,
+    describe_overtaken,
+    is_skipped,
+    reports_steps,
+)
+from gradientmail_core.plugin.torch import measure_batch
 from gradientmail_lightning import internals
 from gradientmail_lightning.late_join import count_steps
 from gradientmail_lightning.messages import Messages

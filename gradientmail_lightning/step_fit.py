@@ -8,12 +8,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gradientmail_core.adapters.data.loader_source import count_dataset, describe_loader
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.adapters.torch.parameter_names import is_a
 from gradientmail_core.plugin import TrainerOptions
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.step_fit import StepFit
+from gradientmail_core.plugin.torch import StepFit, ask_leader, count_dataset, describe_loader, is_a, replacing
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

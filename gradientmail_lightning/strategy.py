@@ -29,24 +29,27 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from gradientmail_core import ConfigurationError, Mailbox
-from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.events import Callback
-from gradientmail_core.plugin import TrainerOptions, Training
-from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.participant import Participant
-from gradientmail_core.session.processes import NodeProcesses, SingleProcess
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
-from gradientmail_core.session.runtime.environment_variables import SettingValue, algorithm_from_settings
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION
-from gradientmail_core.session.trainings.stage import Stage
+from gradientmail_core.plugin import (
+    DEFAULT_EVALUATION,
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    PROGRESS_TIMEOUT,
+    Algorithm,
+    BufferMode,
+    Callback,
+    HostsLike,
+    NodeProcesses,
+    Participant,
+    SettingValue,
+    SingleProcess,
+    Stage,
+    TrainerOptions,
+    Training,
+    algorithm_from_settings,
+    reject_misplaced_settings,
+)
+from gradientmail_core.plugin.torch import SharedQueueDataset, TorchModel, ask_leader, new_node_name, resume_node_name
 from gradientmail_core.sinks import Reporter
-from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_lightning import internals
 from gradientmail_lightning.job_setup import JobSetup
 from gradientmail_lightning.last_checkpoints import LastCheckpoints

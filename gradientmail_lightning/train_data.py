@@ -15,9 +15,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, cast
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.data.loader_group import LoaderGroup
-from gradientmail_core.adapters.data.stream_counting import count_batches
-from gradientmail_core.adapters.data.stream_length import ReadEpoch, find_length, read_first, read_up_to, read_whole
+from gradientmail_core.plugin.torch import (
+    LoaderGroup,
+    ReadEpoch,
+    count_batches,
+    find_length,
+    read_first,
+    read_up_to,
+    read_whole,
+)
 from gradientmail_lightning import internals
 from gradientmail_lightning.step_fit import TrainerFit
 

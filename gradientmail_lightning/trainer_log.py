@@ -6,12 +6,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
-from gradientmail_core.job.log_history import Entry
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.tracker_runs import find_tracker_run
-from gradientmail_core.protocol.log_reports import REDUCTIONS, is_storable
-from gradientmail_core.session.driver.shared_log import SharedLog
-from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
+from gradientmail_core.plugin import METRIC_PREFIX, REDUCTIONS, Entry, SharedLog, is_storable
+from gradientmail_core.plugin.torch import find_tracker_run, replacing
 from gradientmail_lightning import internals
 
 if TYPE_CHECKING:

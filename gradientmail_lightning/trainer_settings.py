@@ -5,7 +5,7 @@ They are public, but Lightning's connectors set them, so a type checker doesn't 
 
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from gradientmail_core.adapters.torch.parameter_names import is_a
+from gradientmail_core.plugin.torch import is_a
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -17,16 +17,21 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import ConfigurationError, Mailbox, Session
-from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.events import Callback, join_names
-from gradientmail_core.plugin.options import SessionOptions
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.processes import SingleProcess
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.tensors.batchnorm_buffers import BufferMode
+from gradientmail_core.plugin import (
+    DEFAULT_EVALUATION,
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    PROGRESS_TIMEOUT,
+    Algorithm,
+    BufferMode,
+    Callback,
+    EvaluationMode,
+    HostsLike,
+    SessionOptions,
+    SingleProcess,
+    join_names,
+    reject_misplaced_settings,
+)
 from gradientmail_mlx import data
 from gradientmail_mlx.internals import VERSIONS, redirect_train
 from gradientmail_mlx.node_callback import DataOptions, NodeCallback, expect_end_of_others, model_of

@@ -13,8 +13,7 @@ from typing import Protocol, TypeAlias
 import mlx.core as mx
 import numpy as np
 
-from gradientmail_core.algorithms.global_batch import BatchPart
-from gradientmail_core.utils.arithmetic import ceil_div
+from gradientmail_core.plugin import BatchPart, ceil_div
 
 Batch: TypeAlias = tuple[mx.array, ...]
 """The token ids, of shape (rows, length). mlx-lm adds the first and last trained position of each row, (rows, 2)."""

@@ -11,10 +11,17 @@ from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
-from gradientmail_core.plugin import EvaluationPlan, Evaluator, Interval, Monitor, Outcome, Result
-from gradientmail_core.plugin.step_hooks import overrides
-from gradientmail_core.session.driver.shared_evaluations import SharedEvaluations
-from gradientmail_core.utils.arithmetic import ceil_div
+from gradientmail_core.plugin import (
+    EvaluationPlan,
+    Evaluator,
+    Interval,
+    Monitor,
+    Outcome,
+    Result,
+    SharedEvaluations,
+    ceil_div,
+    overrides,
+)
 
 _LOSS: Final = Monitor("val_loss")
 

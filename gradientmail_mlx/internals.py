@@ -11,9 +11,14 @@ from mlx.optimizers import MultiOptimizer, Optimizer
 from mlx_lm.tuner import trainer as mlx_trainer
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import check_internals
-from gradientmail_core.plugin.tested_versions import warn_if_untested
-from gradientmail_core.protocol.trainer_profile import MLX, TrainerProfile, describe_optimizer, list_rate_steps
+from gradientmail_core.plugin import (
+    MLX,
+    TrainerProfile,
+    check_internals,
+    describe_optimizer,
+    list_rate_steps,
+    warn_if_untested,
+)
 
 VERSIONS: Final = "0.32"
 _UNREDIRECTED: Final = "without_callback"

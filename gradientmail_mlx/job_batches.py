@@ -17,9 +17,7 @@ from typing import Final, cast
 import mlx.core as mx
 from mlx_lm.tuner import trainer as mlx_trainer
 
-from gradientmail_core.adapters.data.batch_source import JobSteps, Ranks, StepBatches
-from gradientmail_core.adapters.data.stream_source import StreamSource
-from gradientmail_core.protocol.step_shape import StepShape, make_step_mismatch
+from gradientmail_core.plugin import JobSteps, Ranks, StepBatches, StepShape, StreamSource, make_step_mismatch
 from gradientmail_mlx.data import Batch, IterateBatches
 
 _CANNOT_CUT: Final = "The script's iterate_batches makes batches that can't be cut or joined to that size."

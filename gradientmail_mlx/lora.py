@@ -15,14 +15,15 @@ from typing import Final
 from mlx_lm import lora as mlx_lora
 
 from gradientmail_core import GradientMailError
-from gradientmail_core.session.runtime.environment_variables import (
+from gradientmail_core.plugin import (
+    ENV_PREFIX,
     algorithm_from_env,
     mailbox_from_env,
+    read_variable,
+    resolve_checkpoint_interval,
     resolve_role,
     resolve_split_work,
 )
-from gradientmail_core.session.runtime.remote_checkpoint import resolve_checkpoint_interval
-from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 from gradientmail_mlx.training import train
 
 FAILED = 1

@@ -20,10 +20,8 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import ConfigurationError, Session
-from gradientmail_core.adapters.mlx.model import MlxModel
-from gradientmail_core.plugin.options import check_data_options
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
+from gradientmail_core.plugin import DEFAULT_EVALUATION, METRIC_PREFIX, EvaluationMode, check_data_options
+from gradientmail_core.plugin.mlx import MlxModel
 from gradientmail_mlx import data
 
 

@@ -4,11 +4,15 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.events import join_names
-from gradientmail_core.plugin import TrainerOptions
-from gradientmail_core.plugin.options import SessionOptions, check_data_options
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.plugin import (
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    PROGRESS_TIMEOUT,
+    SessionOptions,
+    TrainerOptions,
+    check_data_options,
+    join_names,
+)
 
 _SESSION_DEFAULTS: Final = {
     "on": None,

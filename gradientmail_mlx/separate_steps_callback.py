@@ -8,7 +8,7 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import Session
-from gradientmail_core.session.runtime.step_plan import describe_overtaken
+from gradientmail_core.plugin import describe_overtaken
 from gradientmail_mlx import data
 from gradientmail_mlx.node_callback import DataOptions, NodeCallback
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition

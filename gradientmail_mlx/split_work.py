@@ -11,16 +11,7 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import Session
-from gradientmail_core.plugin import (
-    Follow,
-    Interval,
-    Job,
-    JobLoop,
-    JobPlan,
-    Saving,
-    Train,
-    Training,
-)
+from gradientmail_core.plugin import Follow, Interval, Job, JobLoop, JobPlan, Saving, Train, Training
 from gradientmail_mlx.data import Batch
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Report, Schedules, copy_train, profile_optimizer

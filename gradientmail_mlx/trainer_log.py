@@ -6,10 +6,7 @@ from typing import Final
 
 from mlx_lm.tuner import trainer as mlx_trainer
 
-from gradientmail_core.job.log_history import Entry
-from gradientmail_core.protocol.log_reports import is_amount
-from gradientmail_core.session.driver.shared_log import SharedLog
-from gradientmail_core.utils.arithmetic import ceil_div
+from gradientmail_core.plugin import Entry, SharedLog, ceil_div, is_amount
 from gradientmail_mlx.internals import TrainingReport
 
 _SERIES: Final = "mlx-lm "

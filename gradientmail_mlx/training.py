@@ -30,27 +30,35 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import ConfigurationError, Mailbox, Session
-from gradientmail_core.adapters.data.stream_source import fingerprint
-from gradientmail_core.adapters.description.initial_weights import Samples, is_same_adapter, sum_adapter
-from gradientmail_core.adapters.mlx.checkpoint import MlxCheckpoint
-from gradientmail_core.adapters.mlx.distributed import MlxProcesses
-from gradientmail_core.adapters.mlx.model import MlxModel
-from gradientmail_core.adapters.mlx.parameter_selection import sample_weights
-from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.events import Callback
-from gradientmail_core.plugin import Identity, TrainerAccess, TrainerOptions, Training
-from gradientmail_core.plugin.stages import TrainerStages
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.processes import NodeProcesses, SingleProcess
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.session.trainings.evidence import add_command
-from gradientmail_core.session.trainings.machine_options import select_values
-from gradientmail_core.session.trainings.same_training import OWN_SAVE
-from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
-from gradientmail_core.utils.terminal import print_message
+from gradientmail_core.plugin import (
+    DEFAULT_BUFFERS,
+    DEFAULT_EVALUATION,
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    OWN_SAVE,
+    PROGRESS_TIMEOUT,
+    Algorithm,
+    BufferMode,
+    Callback,
+    EvaluationMode,
+    HostsLike,
+    Identity,
+    NodeProcesses,
+    Samples,
+    SingleProcess,
+    TrainerAccess,
+    TrainerOptions,
+    TrainerStages,
+    Training,
+    add_command,
+    fingerprint,
+    is_same_adapter,
+    print_message,
+    reject_misplaced_settings,
+    select_values,
+    sum_adapter,
+)
+from gradientmail_core.plugin.mlx import MlxCheckpoint, MlxModel, MlxProcesses, sample_weights
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Schedules, sample_rates, sample_rows

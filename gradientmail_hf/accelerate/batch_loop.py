@@ -17,7 +17,7 @@ from typing import Any
 from accelerate import Accelerator
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.script_reader.epoch_loop import EpochLoop
+from gradientmail_core.plugin.torch import EpochLoop
 from gradientmail_hf.accelerate.loop_access import USE_SESSION
 from gradientmail_hf.accelerate.shared_loop import SharedLoop
 

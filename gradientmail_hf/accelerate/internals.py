@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from accelerate import Accelerator
 
 from gradientmail_core.plugin import check_internals
-from gradientmail_core.plugin.attributes import do_nothing, replacing
+from gradientmail_core.plugin.torch import do_nothing, replacing
 
 
 class Prepared(NamedTuple):

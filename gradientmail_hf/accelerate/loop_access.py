@@ -14,20 +14,37 @@ from torch import nn
 from torch.utils.data import SequentialSampler
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.data.loader_source import count_dataset, describe_loader, find_ranks, open_loader
-from gradientmail_core.adapters.description.torch_fingerprint import fingerprint
-from gradientmail_core.adapters.torch.distributed import TorchProcesses
-from gradientmail_core.adapters.torch.final_weights import FinalWeights
-from gradientmail_core.adapters.torch.lr_schedules import TrainerSchedules, find_schedulers
-from gradientmail_core.adapters.torch.parameter_names import is_a
-from gradientmail_core.plugin import EvaluationPlan, Identity, Job, JobLoop, JobPlan, Outcome, Result, TrainerOptions
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.job_end import JobEnd
-from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator
-from gradientmail_core.protocol.description_record import Description
-from gradientmail_core.protocol.step_shape import make_step_mismatch
-from gradientmail_core.script_reader.epoch_loop import EpochLoop
-from gradientmail_core.session.processes import NodeProcesses, SingleProcess
+from gradientmail_core.plugin import (
+    Description,
+    EvaluationPlan,
+    Identity,
+    Job,
+    JobEnd,
+    JobLoop,
+    JobPlan,
+    NodeProcesses,
+    Outcome,
+    Result,
+    SingleProcess,
+    TrainerOptions,
+    make_step_mismatch,
+)
+from gradientmail_core.plugin.torch import (
+    EpochLoop,
+    FinalWeights,
+    TorchAccess,
+    TorchEvaluator,
+    TorchProcesses,
+    TrainerSchedules,
+    count_dataset,
+    describe_loader,
+    find_ranks,
+    find_schedulers,
+    fingerprint,
+    is_a,
+    open_loader,
+    replacing,
+)
 from gradientmail_hf.accelerate.epoch_schedules import EpochSchedules, skip_calls
 from gradientmail_hf.accelerate.internals import Prepared, has_ended, list_prepared
 

@@ -24,18 +24,20 @@ from typing import Any, Final
 from accelerate import Accelerator
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.adapters.data.torch_batches import measure_batch
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.algorithms.misplaced_settings import check_misplaced_settings
-from gradientmail_core.events import join_names
-from gradientmail_core.plugin import Follow, Jump, Train, TrainerOptions, Training
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.name_after_restart import new_node_name
-from gradientmail_core.script_reader.epoch_loop import EpochLoop, read_epochs
-from gradientmail_core.script_reader.script_loop import find_loop_frame
-from gradientmail_core.session.loop.loop_variables import LoopNames
-from gradientmail_core.session.outputs.script_outputs import ScriptOutputs
-from gradientmail_core.utils.arithmetic import ceil_div
+from gradientmail_core.plugin import (
+    Follow,
+    Jump,
+    LoopNames,
+    ScriptOutputs,
+    Train,
+    TrainerOptions,
+    Training,
+    ceil_div,
+    check_misplaced_settings,
+    find_loop_frame,
+    join_names,
+)
+from gradientmail_core.plugin.torch import EpochLoop, ask_leader, measure_batch, new_node_name, read_epochs, replacing
 from gradientmail_hf.accelerate.carried_state import CarriedState
 from gradientmail_hf.accelerate.internals import accumulating
 from gradientmail_hf.accelerate.loop_access import USE_SESSION, LoopAccess

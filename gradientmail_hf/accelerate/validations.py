@@ -14,9 +14,7 @@ Special cases (Accelerate):
 from dataclasses import replace
 from types import FrameType
 
-from gradientmail_core.session.loop.loop_state import EPOCHS, STEPS, Best, LoopState
-from gradientmail_core.session.loop.loop_variables import LoopNames, LoopVariables
-from gradientmail_core.session.outputs.earlier_files import EarlierFiles
+from gradientmail_core.plugin import EPOCHS, STEPS, Best, EarlierFiles, LoopNames, LoopState, LoopVariables
 from gradientmail_hf.accelerate.loop_access import LoopAccess
 
 

@@ -396,7 +396,7 @@ def test_nodes_read_one_order_whatever_their_seed_and_start(tmp_path):
     def read(seed, start):
         node = Node(tmp_path, 40)
         with Session(node.model, mailbox=MemoryMailbox(), algorithm=DiLoCo(global_batch_size=4)) as session:
-            joined = Session.for_trainer(SingleProcess(session.model), lambda _: session)
+            joined = Session.for_trainer(SingleProcess(session.model), lambda _: session.participant)
             joined.join()
             np.random.seed(seed)
             callback = SeparateStepsCallback(joined, node.args, DataOptions(), previous_iterations=start)

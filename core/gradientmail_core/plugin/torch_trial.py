@@ -41,7 +41,7 @@ from gradientmail_core.adapters.torch.trial_numbers import (
 )
 from gradientmail_core.events import logger
 from gradientmail_core.plugin.attributes import do_nothing, replacing
-from gradientmail_core.plugin.torch import AVERAGE_IN_STEP, CARRIED_RESULTS, TorchAccess
+from gradientmail_core.plugin.torch_access import AVERAGE_IN_STEP, CARRIED_RESULTS, TorchAccess
 from gradientmail_core.protocol.step_result import StepResult, measure_gap
 from gradientmail_core.utils.arithmetic import ceil_div
 

@@ -71,6 +71,9 @@ class JobLoop(ABC):
         """
         self.driver.wait_for_end()
 
+    def note_failure(self, error: BaseException) -> None:  # noqa: B027  # as above
+        """Report what the launcher should know of an ``error`` that ends the training. The plugin calls this itself."""
+
     def keep_alone(self, reason: str) -> None:
         """After the join, let only one machine train. ``reason`` says why, and what to change."""
         self.driver.admission.keep_alone(reason)

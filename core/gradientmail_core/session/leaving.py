@@ -306,8 +306,8 @@ class _Session(Protocol):
 class Exit:
     """Takes a session out of its run, and then stops its threads and prints its summary.
 
-    Each :class:`Participant` has one, and calls it on the training thread: for ``close()`` and ``abort()``, after a failure
-    of the node, and when the program ends with the session still open.
+    A :class:`Participant` has one, and calls it on the training thread: for ``close()`` and ``abort()``, after a
+    failure of the node, and when the program ends with the session still open.
 
     Args:
         session: The session that leaves.

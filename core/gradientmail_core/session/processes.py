@@ -4,9 +4,11 @@ One of them, the leader, takes part in the run. The others repeat what it does t
 same parameters.
 """
 
-from collections.abc import Callable
-from typing import Final, Protocol, TypeVar
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from typing import Any, Final, Protocol, TypeVar
 
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.tensors.model import RestorableModel
 
 T = TypeVar("T")
@@ -76,3 +78,26 @@ class SingleProcess:
 
     def abandon(self) -> None:
         """Do nothing, because a single process has no communication to stop."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderStatus:
+    """The properties of the leader's :class:`Participant` that all processes know. By default, there is no run."""
+
+    node: str = ""
+    mailbox_url: str = ""
+    splits_work: bool = False
+    is_joined: bool = False
+    has_ended: bool = False
+    global_step: int = 0
+    rounds_seen: int = 0
+    versions: Sequence[int] = ()
+    merged_tokens: int = 0
+    batch_size: int | None = None
+    batch_part: BatchPart | None = None
+    rank: int | None = None
+
+    def find_changes(self, leader: object) -> dict[str, Any]:
+        """Return the leader's values that differ from these. A short message needs only one broadcast."""
+        values = {field.name: getattr(leader, field.name) for field in fields(self)}
+        return {name: value for name, value in values.items() if value != getattr(self, name)}

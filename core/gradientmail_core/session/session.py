@@ -10,7 +10,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, fields, replace
+from dataclasses import replace
 from functools import cache, cached_property, partial
 from types import TracebackType
 from typing import Any, Self, SupportsFloat, TypeVar, cast
@@ -43,7 +43,7 @@ from gradientmail_core.session.loop.split_data import SplitData
 from gradientmail_core.session.loop.unshared_data import UnsharedData
 from gradientmail_core.session.outputs.script_outputs import ScriptOutputs, check_outputs
 from gradientmail_core.session.participant import STATE_WITHOUT_RUN, Participant
-from gradientmail_core.session.processes import NodeProcesses, SingleProcess
+from gradientmail_core.session.processes import LeaderStatus, NodeProcesses, SingleProcess
 from gradientmail_core.session.replicas import Replicas
 from gradientmail_core.session.runtime.algorithm_dispatch import (
     Algorithm,
@@ -83,29 +83,6 @@ def _announce_training_alone() -> None:
     """Tell the user once that nothing is shared. Under ``torchrun``, only the first process does."""
     if os.environ.get("RANK", "0") == "0":
         write_line(logging.INFO, "This script trains alone. To share it: gradientmail run --on HOST -- COMMAND")
-
-
-@dataclass(frozen=True, slots=True)
-class _Status:
-    """The properties of the leader's :class:`Participant` that all processes know. By default, there is no run."""
-
-    node: str = ""
-    mailbox_url: str = ""
-    splits_work: bool = False
-    is_joined: bool = False
-    has_ended: bool = False
-    global_step: int = 0
-    rounds_seen: int = 0
-    versions: Sequence[int] = ()
-    merged_tokens: int = 0
-    batch_size: int | None = None
-    batch_part: BatchPart | None = None
-    rank: int | None = None
-
-    def find_changes(self, leader: Participant) -> dict[str, Any]:
-        """Return the leader's values that differ from these. A short message needs only one broadcast."""
-        values = {field.name: getattr(leader, field.name) for field in fields(self)}
-        return {name: value for name, value in values.items() if value != getattr(self, name)}
 
 
 class Session:
@@ -207,6 +184,8 @@ class Session:
     batch_part: BatchPart | None = None
     """For plugins: which samples of that batch are the node's, as of the last step."""
 
+    _status: Participant | LeaderStatus
+    """Has the properties: the participant itself, or with several processes the values of the last call."""
     _has_run = True
     _own_order = False
     _replicas: Replicas | None = None
@@ -251,7 +230,7 @@ class Session:
         self._has_run = _needs_run(options)
         if not self._has_run:
             self._set_up(SingleProcess(cast(RestorableModel, model)), partial(Participant, **options))
-            self._status = _Status(node=node or default_node())
+            self._status = LeaderStatus(node=node or default_node())
             return
 
         self._own_order = resolve_switch("own_order", own_order, os.environ)
@@ -273,8 +252,7 @@ class Session:
         self._process_count = processes.size
         self._open_participant = open_participant
         self._participant: Participant | None = None
-        self._status: Participant | _Status = _Status()
-        """Has the properties: the participant itself, or with several processes the values of the last call."""
+        self._status = LeaderStatus()
         self._is_open = False
         """Whether the leader has been asked for its participant. All processes know that."""
         self._has_joined = False
@@ -474,7 +452,7 @@ class Session:
             self._replicas.note_step()
         total = self._processes.sum_samples(samples)
         changed = self.run_on_leader(count)
-        return (loop is not None and self.is_joined and loop._note_step()) or changed
+        return (loop is not None and not self.has_ended and loop._note_step()) or changed
 
     def run(self, step: Callable[[T], int | None], data: Iterable[T]) -> None:
         """Train on all of ``data``. Joins the run before and closes the session after it, unless it was joined already.
@@ -1026,7 +1004,7 @@ class Session:
             self._note_batch()
             return only_result
 
-        status = cast(_Status, self._status)
+        status = cast(LeaderStatus, self._status)
         leader_errors: list[GradientMailError] = []
 
         def run() -> tuple[T | None, tuple[str, str, str] | None, dict[str, Any]]:
