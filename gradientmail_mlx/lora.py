@@ -17,12 +17,7 @@ from mlx_lm import lora as mlx_lora
 from gradientmail_core import GradientMailError
 from gradientmail_core.plugin import (
     ENV_PREFIX,
-    algorithm_from_env,
-    mailbox_from_env,
-    read_variable,
-    resolve_checkpoint_interval,
-    resolve_role,
-    resolve_split_work,
+    read_options,
 )
 from gradientmail_mlx.training import train
 
@@ -107,15 +102,7 @@ def _make_train(options: argparse.Namespace, mlx_arguments: Sequence[str]) -> ob
     }
     return partial(
         train,
-        mailbox=mailbox_from_env(environment),
-        split_work=resolve_split_work(options.split_work, environment),
-        algorithm=algorithm_from_env(environment),
-        node=read_variable(ENV_PREFIX + "NODE", environment),
-        syncer=read_variable(ENV_PREFIX + "SYNCER", environment),
-        role=resolve_role(None, environment),
-        remote_checkpoint_every=resolve_checkpoint_interval(
-            None, read_variable(ENV_PREFIX + "NODE", environment), environment
-        ),
+        **read_options(environment, options.split_work),
         min_nodes=options.min_nodes,
         max_batch_size=options.max_batch_size,
     )

@@ -22,7 +22,7 @@ from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.plugin.job_end import JobEnd
-from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options
+from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options, read_options
 from gradientmail_core.plugin.past import Download, Past, copy_numbers
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
@@ -66,15 +66,10 @@ from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.environment_variables import (
     LAUNCHED,
     SettingValue,
-    algorithm_from_env,
     algorithm_from_settings,
-    mailbox_from_env,
-    resolve_role,
-    resolve_split_work,
 )
 from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.runtime.metrics import MERGE_METRICS, METRIC_PREFIX, PROGRESS_BAR_METRICS
-from gradientmail_core.session.runtime.remote_checkpoint import resolve_checkpoint_interval
 from gradientmail_core.session.runtime.signals.sigterm import TERMINATION
 from gradientmail_core.session.runtime.step_plan import describe_overtaken
 from gradientmail_core.session.trainings.earlier_trainings import Recipe
@@ -85,7 +80,7 @@ from gradientmail_core.session.trainings.stage import Stage
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.utils.arithmetic import ceil_div
 from gradientmail_core.utils.terminal import print_message, print_records_as_messages
-from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
+from gradientmail_core.utils.user_text import ENV_PREFIX
 
 __all__ = [
     "DEFAULT_BUFFERS",
@@ -171,7 +166,6 @@ __all__ = [
     "Training",
     "Value",
     "add_command",
-    "algorithm_from_env",
     "algorithm_from_settings",
     "ceil_div",
     "check_data_options",
@@ -194,18 +188,14 @@ __all__ = [
     "is_storable",
     "join_names",
     "list_rate_steps",
-    "mailbox_from_env",
     "make_step_mismatch",
     "make_upload_task",
     "overrides",
     "print_message",
     "print_records_as_messages",
-    "read_variable",
+    "read_options",
     "reject_misplaced_settings",
     "reports_steps",
-    "resolve_checkpoint_interval",
-    "resolve_role",
-    "resolve_split_work",
     "select_values",
     "sum_adapter",
     "translate_progress",

@@ -253,6 +253,23 @@ class SessionOptions(TrainerOptions):
         return self._session.participant
 
 
+def read_options(environment: Mapping[str, str], split_work: bool | None) -> dict[str, Any]:
+    """Return a plugin's arguments that the variables in ``environment`` set, for a command that has no script.
+
+    ``split_work`` is the command's own flag, or None. Raises :class:`ConfigurationError` for values that can't work.
+    """
+    node = read_variable(ENV_PREFIX + "NODE", environment)
+    return {
+        "mailbox": mailbox_from_env(environment),
+        "split_work": resolve_split_work(split_work, environment),
+        "algorithm": algorithm_from_env(environment),
+        "node": node,
+        "syncer": read_variable(ENV_PREFIX + "SYNCER", environment),
+        "role": resolve_role(None, environment),
+        "remote_checkpoint_every": resolve_checkpoint_interval(None, node, environment),
+    }
+
+
 def _tell(text: str) -> None:
     logger.warning("GradientMail: %s", text)
 

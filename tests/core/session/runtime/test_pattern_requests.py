@@ -62,11 +62,11 @@ def test_rank_returns_to_its_slow_holder() -> None:
     seems_dead = threading.Event()
     taker = gm.Session(ToyModel(), mailbox=mailbox, algorithm=SETTINGS, node="taker", callbacks=[], lease_timeout=0.5)
     taker.join()
-    assert taker._state.joined is not None
-    context = taker._state.joined.patterns._context
+    assert taker.participant._state.joined is not None
+    context = taker.participant._state.joined.patterns._context
     object.__setattr__(context, "is_alive", lambda node, since: not seems_dead.is_set() or node != "slow")
     seems_dead.set()
-    assert taker._state.joined.patterns.take_rank(1) == 0
+    assert taker.participant._state.joined.patterns.take_rank(1) == 0
     taker.step()
     seems_dead.clear()
     with pytest.raises(gm.RankLost, match="Rank 0 went back"):

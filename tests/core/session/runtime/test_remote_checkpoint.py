@@ -81,9 +81,9 @@ def test_checkpoint_without_session_state_is_skipped(plain: dict[str, object]) -
     mailbox, messages = gm.MemoryMailbox(), list[str]()
     save_one_checkpoint(mailbox)
     with make_session(mailbox, CountingTrainer(), lambda event: None, "b") as other:
-        assert other._state.waiting is not None and other._engine is not None
-        other._state.waiting.loop.run(
-            RemoteCheckpointStore(other._host, other._engine.run_id).save(SavedState({}, plain))
+        assert other.participant._state.waiting is not None and other.participant._engine is not None
+        other.participant._state.waiting.loop.run(
+            RemoteCheckpointStore(other.participant._host, other.participant._engine.run_id).save(SavedState({}, plain))
         )
     trainer = CountingTrainer()
     with make_session(mailbox, trainer, lambda event: messages.append(str(event)), "b"):
