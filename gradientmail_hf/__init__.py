@@ -9,7 +9,7 @@
 The callback also works with the trainers of TRL, and with PEFT. For a loop of your own that uses Accelerate, see
 ``gradientmail_hf.accelerate``.
 
-Read ``callback.py`` first, and then ``shared_job.py`` and ``split_work.py``. The Trainer's private names are in
+Read ``callback.py`` first, and then ``trainer_run.py`` and ``split_work.py``. The Trainer's private names are in
 ``internals.py``.
 """
 
