@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from gradientmail_core import DiLoCo, Hosts
-from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
+from gradientmail_core.plugin.torch import SharedQueueDataset
 
 if TYPE_CHECKING or find_spec("lightning") is not None:
     from gradientmail_lightning.lightning_pytorch import (
@@ -33,6 +33,7 @@ else:
         GradientMailModelParallelStrategy,
         GradientMailStrategy,
     )
+
 
 __all__ = [
     "DiLoCo",

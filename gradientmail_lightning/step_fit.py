@@ -8,12 +8,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gradientmail_core.adapters.data.loader_source import count_dataset, describe_loader
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.adapters.torch.parameter_names import is_a
 from gradientmail_core.plugin import TrainerOptions
-from gradientmail_core.plugin.attributes import replacing
-from gradientmail_core.plugin.step_fit import StepFit
+from gradientmail_core.plugin.torch import StepFit, ask_leader, count_dataset, describe_loader, is_a, replacing
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -36,7 +32,7 @@ class ValidationInterval(NamedTuple):
 class TrainerFit(StepFit):
     """Adapts a trainer's accumulation, so that a step has as many samples as on the job's first machine.
 
-    That is needed if the machines have different numbers of GPUs. :class:`SharedJob` creates one for each ``fit``. The
+    That is needed if the machines have different numbers of GPUs. :class:`JobSetup` creates one for each ``fit``. The
     shape of a step is ``given`` in the script, ``own`` on this machine, and ``job`` in the run.
 
     Args:

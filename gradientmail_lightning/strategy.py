@@ -5,7 +5,7 @@ stock strategy with a mixin: precision plugins, samplers, compilation and launch
 
 The mixin joins and leaves the run through the core's :class:`Training`, and hands the rest of the work over:
 
-* :class:`SharedJob`: with ``split_work``, the nodes share the trainer's steps.
+* :class:`TrainerJob`: with ``split_work``, the nodes share the trainer's steps. :class:`JobSetup` prepares that.
 * :class:`SeparateSteps`: without it, every node makes all steps on its own batches.
 * :class:`StepCounter` and :class:`LastCheckpoints` serve both modes.
 
@@ -28,31 +28,36 @@ from typing import TYPE_CHECKING, ClassVar
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from gradientmail_core import ConfigurationError, Mailbox, Session
-from gradientmail_core.adapters.data.shared_queue_dataset import SharedQueueDataset
-from gradientmail_core.adapters.torch.distributed import ask_leader
-from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.events import Callback
-from gradientmail_core.plugin import TrainerOptions, Training
-from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.node_session import NodeProcesses, SingleProcess
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
-from gradientmail_core.session.runtime.environment_variables import SettingValue, algorithm_from_settings
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION
-from gradientmail_core.session.trainings.stage import Stage
+from gradientmail_core import ConfigurationError, Mailbox
+from gradientmail_core.plugin import (
+    DEFAULT_EVALUATION,
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    PROGRESS_TIMEOUT,
+    Algorithm,
+    BufferMode,
+    Callback,
+    HostsLike,
+    NodeProcesses,
+    Participant,
+    SettingValue,
+    SingleProcess,
+    Stage,
+    TrainerOptions,
+    Training,
+    algorithm_from_settings,
+    reject_misplaced_settings,
+)
+from gradientmail_core.plugin.torch import SharedQueueDataset, TorchModel, ask_leader, new_node_name, resume_node_name
 from gradientmail_core.sinks import Reporter
-from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_lightning import internals
+from gradientmail_lightning.job_setup import JobSetup
 from gradientmail_lightning.last_checkpoints import LastCheckpoints
 from gradientmail_lightning.lightning_access import LightningAccess
 from gradientmail_lightning.messages import Messages
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.separate_steps import SeparateSteps
-from gradientmail_lightning.shared_job import SharedJob
+from gradientmail_lightning.split_work import TrainerJob, get_job
 from gradientmail_lightning.step_counter import StepCounter, TokenCounter
 from gradientmail_lightning.trainer_settings import get_callbacks, get_settings
 from gradientmail_lightning.tuned_settings import TunedSettings
@@ -127,7 +132,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._training = Training(self)
         self._messages = Messages(self, self._namespace)
         self._remote_checkpoint = TrainerCheckpoint(self.mailbox, self.event_callbacks, self._secret)
-        self._shared_job = SharedJob(self, self._training, self._messages)
+        self._job_setup = JobSetup(self, self._training, self._messages)
         self._separate_steps = SeparateSteps(
             self,
             self._training,
@@ -137,9 +142,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             shares_order=own_order and epoch == "steps",
             one_pass=epoch == "samples",
         )
-        self._step_counter = StepCounter(
-            self._training, self._shared_job, self._messages, tokens, self._separate_steps.note_batch_share
-        )
+        self._step_counter = StepCounter(self._training, self._messages, tokens, self._separate_steps.note_batch_share)
         self._last_checkpoints = LastCheckpoints()
         self._tuned_settings = TunedSettings(self._messages)
         self._evaluation = ExitStack()
@@ -153,7 +156,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         super().connect(model)
         self._separate_steps.reset()
         if internals.find_trainer(model) is not None and not self._has_hooks(model.trainer):
-            get_callbacks(model.trainer).insert(0, self._hooks_class(self, self._shared_job))
+            get_callbacks(model.trainer).insert(0, self._hooks_class(self, self._job_setup))
 
     @property
     def optimizers(self) -> list[Optimizer]:
@@ -181,7 +184,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         """Set up the model, optimizers and schedulers. With ``split_work``, adapt the trainer to its job first."""
         if trainer.state.fn != "fit" or self._is_trial(trainer):
             return super().setup(trainer)
-        with self._shared_job.setting_up(trainer, replicas=self.replica[1]):
+        with self._job_setup.setting_up(trainer, replicas=self.replica[1]):
             return super().setup(trainer)
 
     def process_dataloader(self, dataloader: object) -> object:
@@ -191,14 +194,14 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         if trainer is None:
             return loader
         if not trainer.training:
-            return self._shared_job.wrap_evaluation_loader(loader, trainer)
+            return self._job_setup.wrap_evaluation_loader(loader, trainer)
         is_trial = self._is_trial(trainer)
         if self._splits_by_default and isinstance(getattr(loader, "dataset", None), SharedQueueDataset):
             self.split_work = False
         if not is_trial:
             self._splits_by_default = False  # all later loaders must be wrapped like this one
         if self._training.splits_work:
-            return self._shared_job.wrap_loader(loader, trainer)
+            return self._job_setup.wrap_loader(loader, trainer)
         return self._separate_steps.wrap_loader(loader, trainer, self.replica, is_trial=is_trial)
 
     def barrier(self, name: str | None = None) -> None:
@@ -210,34 +213,40 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     def on_train_start(self) -> None:
         """In a shared job, wait for this node's first step. It runs after the hooks of callbacks and module."""
         super().on_train_start()
-        self._shared_job.on_train_start()
+        if (job := self.job) is not None:
+            job.catch_up()
 
     def on_train_batch_start(self, batch: object, batch_idx: int) -> None:
         """In a shared job, set the ``global_step`` that the training step sees. No other hook follows this one."""
         super().on_train_batch_start(batch, batch_idx)
-        self._shared_job.on_train_batch_start(batch)
+        if (job := self.job) is not None:
+            job.before_training_step(batch)
 
     def training_step(self, *args: object, **kwargs: object) -> "STEP_OUTPUT":
         """Run the module's step, with random numbers that no other step of a shared job has."""
         with self._training.step_noise():
-            output: STEP_OUTPUT = self._shared_job.weigh(super().training_step(*args, **kwargs))
+            output: STEP_OUTPUT = super().training_step(*args, **kwargs)
+            if (job := self.job) is not None and job.small_batches is not None:
+                output = job.small_batches.weigh(output)
         return output
 
     def on_train_end(self) -> None:
         """After a shared job, give all machines the same weights, also if a hook has copied an average into them."""
         super().on_train_end()
-        self._shared_job.on_train_end()
+        self._job_setup.on_train_end()
 
     def save_checkpoint(
         self, checkpoint: dict[str, object], filepath: str | Path, storage_options: object = None
     ) -> None:
         """Save a checkpoint. If it is of the last step, :meth:`end_training` saves it again with the merged model."""
-        real_loop_state = self._shared_job.real_loop_state
+        job = self.job
+        real_loop_state = job.decisions.real_loop_state if job is not None else None
         if real_loop_state is not None:  # it is named after an earlier step, but must continue where its schedulers are
             checkpoint["loops"] = real_loop_state
         super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
         # A file with a scored model stays as it is. A lone node's differs from its merge only by rounding.
-        is_scored = real_loop_state is not None or self._shared_job.holds_scored_model
+        has_company = job is not None and job.driver.data.has_jumped
+        is_scored = real_loop_state is not None or (self._training.holds_scored_model and has_company)
         if self._training.node is not None and not is_scored:
             self._last_checkpoints.add(filepath, checkpoint)
 
@@ -248,13 +257,13 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
 
     def teardown(self) -> None:
         """Leave the run if that hasn't happened yet, undo the changes to the trainer, and tear down as usual."""
-        if (trainer := self._shared_job.find_skipped_trainer(self.lightning_module)) is not None:
+        if (trainer := self._job_setup.find_skipped_trainer(self.lightning_module)) is not None:
             # Lightning has skipped a finished training. Other machines may lack its model, and must count it.
             self.begin_training(trainer)
             self.end_training(trainer)
             self.on_train_end()
         self.abort_run("the strategy was torn down")
-        self._shared_job.teardown()
+        self._job_setup.teardown()
         self._step_counter.remove_hooks()
         super().teardown()
 
@@ -277,7 +286,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         assert self.lightning_module is not None
         is_frozen = not any(parameter.requires_grad for parameter in self.lightning_module.parameters())
         if self._training.splits_work:
-            self._shared_job.begin_training(trainer, self._join_run, is_frozen=is_frozen)
+            self._job_setup.begin_training(trainer, self._join_run, is_frozen=is_frozen)
         else:
             self._separate_steps.begin_training(trainer, self._join_run, self.replica, is_frozen=is_frozen)
         if not is_frozen:
@@ -309,7 +318,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         if is_outside_training and self.evaluates_committed:
             self._training.open(self._make_access(trainer))
         self._evaluation.enter_context(self._training.evaluation())
-        self._evaluation.enter_context(self._shared_job.watching_validation(trainer))
+        self._evaluation.enter_context(self._job_setup.watching_validation(trainer))
 
     def end_evaluation(self) -> None:
         """Restore the node's own parameters, bit for bit. Close a session that was opened only for the evaluation."""
@@ -327,20 +336,22 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     def leave_run(self) -> None:
         """Wait for the merges in progress, load the merged model, and leave the run. Does nothing outside of a run."""
         session = self.session
-        with self._shared_job.leaving():
+        with self._job_setup.leaving():
             self._training.leave()
         self._forget_run(session)
 
     def abort_run(self, reason: str | BaseException) -> None:
         """Leave the run at once, with the node's own parameters. Only after a signal are its last steps published."""
         session = self.session
-        self._shared_job.abort()
+        self._job_setup.abort()
         self._training.abort(reason)
         self._forget_run(session)
 
     def node_state(self) -> dict[str, object]:
         """Return the node's position in the run and in its data, as plain types for a checkpoint."""
-        state = self.progress() | self._separate_steps.state_dict() | self._shared_job.state_dict()
+        state = self.progress() | self._separate_steps.state_dict()
+        if (job := self.job) is not None and job.driver.evaluations is not None:
+            state["decisions"] = dict(job.decisions.reached)  # up to which steps it has handled validation results
         if self.stages.current.number:
             state["stage"] = self.stages.current.state_dict()
         if self._training.node is not None and self._training.node.is_leader:
@@ -359,9 +370,14 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     # -- the run -------------------------------------------------------------------------------------------
 
     @property
-    def session(self) -> Session | None:
-        """The session, on the node's first process and while it is in a run."""
-        return self._training.node.session if self._training.node is not None else None
+    def session(self) -> Participant | None:
+        """The node's part in the run, on its first process and while it is in a run."""
+        return self._training.node.participant if self._training.node is not None else None
+
+    @property
+    def job(self) -> TrainerJob | None:
+        """The trainer's part in a shared job; None while the node isn't in one."""
+        return get_job(self._training)
 
     @property
     def replica(self) -> tuple[int, int]:
@@ -373,7 +389,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._note_progress(self.session)
         return dict(self._progress)
 
-    def _note_progress(self, session: Session | None) -> None:
+    def _note_progress(self, session: Participant | None) -> None:
         """Remember the session's step and round for :meth:`progress`. Without a session, keep the earlier ones."""
         if session is not None:
             self._progress = {"node": self.node, "global_step": session.global_step, "rounds": session.rounds_seen}
@@ -393,7 +409,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._loaded_state = {}
         access = self._make_access(trainer)
         self._step_counter.reset_steps()
-        self._shared_job.prepare_join(trainer, access, loaded)
+        self._job_setup.prepare_join(trainer, access, loaded)
         # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
         is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused
         self._training.join(
@@ -418,7 +434,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._step_counter.reset_batch()
         self._last_checkpoints.watch(adapter)
 
-    def _forget_run(self, session: Session | None) -> None:
+    def _forget_run(self, session: Participant | None) -> None:
         """Drop the state of the run that the node has left. Only the last progress of its ``session`` is kept."""
         self._note_progress(session)
         self._evaluation.pop_all()  # after an exception, abort() has restored the parameters

@@ -15,14 +15,10 @@ from typing import Final
 from mlx_lm import lora as mlx_lora
 
 from gradientmail_core import GradientMailError
-from gradientmail_core.session.runtime.environment_variables import (
-    algorithm_from_env,
-    mailbox_from_env,
-    resolve_role,
-    resolve_split_work,
+from gradientmail_core.plugin import (
+    ENV_PREFIX,
+    read_options,
 )
-from gradientmail_core.session.runtime.remote_checkpoint import resolve_checkpoint_interval
-from gradientmail_core.utils.user_text import ENV_PREFIX, read_variable
 from gradientmail_mlx.training import train
 
 FAILED = 1
@@ -106,15 +102,7 @@ def _make_train(options: argparse.Namespace, mlx_arguments: Sequence[str]) -> ob
     }
     return partial(
         train,
-        mailbox=mailbox_from_env(environment),
-        split_work=resolve_split_work(options.split_work, environment),
-        algorithm=algorithm_from_env(environment),
-        node=read_variable(ENV_PREFIX + "NODE", environment),
-        syncer=read_variable(ENV_PREFIX + "SYNCER", environment),
-        role=resolve_role(None, environment),
-        remote_checkpoint_every=resolve_checkpoint_interval(
-            None, read_variable(ENV_PREFIX + "NODE", environment), environment
-        ),
+        **read_options(environment, options.split_work),
         min_nodes=options.min_nodes,
         max_batch_size=options.max_batch_size,
     )

@@ -20,11 +20,8 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import ConfigurationError, Session
-from gradientmail_core.adapters.mlx.model import MlxModel
-from gradientmail_core.plugin.options import check_data_options
-from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.session.runtime.metrics import METRIC_PREFIX
+from gradientmail_core.plugin import DEFAULT_EVALUATION, METRIC_PREFIX, EvaluationMode, check_data_options
+from gradientmail_core.plugin.mlx import MlxModel
 from gradientmail_mlx import data
 
 
@@ -49,11 +46,10 @@ class NodeCallback(TrainingCallback, ABC):
     """Connects one call of mlx-lm's ``train`` to a run that the node has joined, and leaves the run at its end.
 
     mlx-lm gets it as its ``training_callback``, and its :meth:`iterate_batches` as the source of batches. This class
-    handles reports and validation. Training batches and steps come from ``SharedJobCallback`` (with ``split_work``) or
+    handles reports and validation. Training batches and steps come from ``TrainerJob`` (with ``split_work``) or
     ``SeparateStepsCallback`` (without).
 
     Args:
-        node: This node's part in the run.
         args: The arguments of this call of ``train``.
         options: How the node reads its data.
         next_callback: The script's own callback, which gets all reports.
@@ -64,7 +60,6 @@ class NodeCallback(TrainingCallback, ABC):
 
     def __init__(
         self,
-        node: NodeSession,
         args: mlx_trainer.TrainingArgs,
         options: DataOptions,
         next_callback: TrainingCallback | None = None,
@@ -73,7 +68,6 @@ class NodeCallback(TrainingCallback, ABC):
         previous_iterations: int = 0,
     ) -> None:
         self.close_error: Exception | None = None
-        self._first_node = node
         self._args = args
         self._options = options
         self._next_callback = next_callback
@@ -83,9 +77,9 @@ class NodeCallback(TrainingCallback, ABC):
         self._printed_summary = ""
 
     @property
-    def _node(self) -> NodeSession:
-        """This node's part in the run; by default the one with which the training began."""
-        return self._first_node
+    @abstractmethod
+    def _node(self) -> Session:
+        """The session of the run that the node is in."""
 
     # -- called by mlx-lm ----------------------------------------------------------------------------------
 
@@ -180,13 +174,13 @@ class NodeCallback(TrainingCallback, ABC):
             self.close_error = error
 
 
-def expect_end_of_others(node: NodeSession, args: mlx_trainer.TrainingArgs) -> None:
+def expect_end_of_others(node: Session, args: mlx_trainer.TrainingArgs) -> None:
     """Tell the session that the run ends at the last step of ``args``, unless the run is past that.
 
     A node that couldn't skip to the run's step makes all its iterations, so the other nodes end before it.
     """
     last_step = args.iters // args.grad_accumulation_steps
-    node.run_on_leader(lambda session: session.expect_last_step(last_step) if session.global_step < last_step else None)
+    node.run_on_leader(lambda leader: leader.expect_last_step(last_step) if leader.global_step < last_step else None)
 
 
 def model_of(session: Session, module: object = None) -> MlxModel:

@@ -30,27 +30,35 @@ from mlx_lm.tuner import trainer as mlx_trainer
 from mlx_lm.tuner.callbacks import TrainingCallback
 
 from gradientmail_core import ConfigurationError, Mailbox, Session
-from gradientmail_core.adapters.data.stream_source import fingerprint
-from gradientmail_core.adapters.description.initial_weights import Samples, is_same_adapter, sum_adapter
-from gradientmail_core.adapters.mlx.checkpoint import MlxCheckpoint
-from gradientmail_core.adapters.mlx.distributed import MlxProcesses
-from gradientmail_core.adapters.mlx.model import MlxModel
-from gradientmail_core.adapters.mlx.parameter_selection import sample_weights
-from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.events import Callback
-from gradientmail_core.plugin import Identity, TrainerAccess, TrainerOptions, Training
-from gradientmail_core.plugin.stages import TrainerStages
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
-from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
-from gradientmail_core.session.runtime.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.session.trainings.evidence import add_command
-from gradientmail_core.session.trainings.machine_options import select_values
-from gradientmail_core.session.trainings.same_training import OWN_SAVE
-from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
-from gradientmail_core.utils.terminal import print_message
+from gradientmail_core.plugin import (
+    DEFAULT_BUFFERS,
+    DEFAULT_EVALUATION,
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    OWN_SAVE,
+    PROGRESS_TIMEOUT,
+    Algorithm,
+    BufferMode,
+    Callback,
+    EvaluationMode,
+    HostsLike,
+    Identity,
+    NodeProcesses,
+    Samples,
+    SingleProcess,
+    TrainerAccess,
+    TrainerOptions,
+    TrainerStages,
+    Training,
+    add_command,
+    fingerprint,
+    is_same_adapter,
+    print_message,
+    reject_misplaced_settings,
+    select_values,
+    sum_adapter,
+)
+from gradientmail_core.plugin.mlx import MlxCheckpoint, MlxModel, MlxProcesses, sample_weights
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Schedules, sample_rates, sample_rows
@@ -58,8 +66,7 @@ from gradientmail_mlx.node_callback import DataOptions, NodeCallback, expect_end
 from gradientmail_mlx.options import choose_options
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.separate_steps_callback import SeparateStepsCallback
-from gradientmail_mlx.shared_job_callback import SharedJobCallback
-from gradientmail_mlx.split_work import TrainerJob
+from gradientmail_mlx.split_work import TrainerJob, drop_incomplete_step
 
 
 class TrainCall(NamedTuple):
@@ -153,15 +160,15 @@ def run_training(call: TrainCall, options: TrainerOptions, session: Session | No
     training = Training(options)
     access = MlxAccess(adapter, call.optimizer, args, options)
     options.follow_stored_run(lambda work: access.open_stage().run(work))
-    job = _prepare_job(call, args, training, access) if training.splits_work else None
+    job = _prepare_job(call, args, data_options, training, access) if training.splits_work else None
     run_loop = mlx_trainer.train if job is None else job.make_train()
 
     try:
         node = training.join(access, options.fixed_name, from_checkpoint=access.checkpoint is not None)
         callback: NodeCallback
         if job is not None:
-            args = _drop_incomplete_step(args)
-            callback = SharedJobCallback(node, args, data_options, call.training_callback, job)
+            args = drop_incomplete_step(args)
+            callback = job
         else:
             # A remote checkpoint or a late join has moved the position, and mlx-lm always counts from 0.
             done = access.position.iterations
@@ -196,28 +203,25 @@ def run_training(call: TrainCall, options: TrainerOptions, session: Session | No
 
 
 def _prepare_job(
-    call: TrainCall, args: mlx_trainer.TrainingArgs, training: Training, access: "MlxAccess"
+    call: TrainCall, args: mlx_trainer.TrainingArgs, options: DataOptions, training: Training, access: "MlxAccess"
 ) -> TrainerJob:
     """Return the shared job of a ``call`` of ``train``, and give ``access`` the job, its data and its identity."""
     access.data = call.train_dataset
     access.identity = _identify(call.model, call.optimizer, args, call.train_dataset, call.val_dataset)
-    access.job = TrainerJob(training, args, call.optimizer, access.schedules, call.train_dataset, call.iterate_batches)
+    access.job = TrainerJob(
+        training, args, call.optimizer, access.schedules, call.train_dataset, options, call.training_callback
+    )
     if call.val_dataset:
         access.job.evaluator = TrainerEvaluator(
             call.model,
             call.optimizer,
-            _drop_incomplete_step(args),
+            drop_incomplete_step(args),
             call.training_callback,
             dataset=call.val_dataset,
             loss=call.loss,
             iterate_batches=call.iterate_batches,
         )
     return access.job
-
-
-def _drop_incomplete_step(args: mlx_trainer.TrainingArgs) -> mlx_trainer.TrainingArgs:
-    """Return a copy of ``args`` without the last iterations that are too few for an optimizer step."""
-    return replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
 
 
 def _identify(
@@ -321,14 +325,14 @@ class MlxAccess(TrainerAccess):
         self.job.is_restored = self.position.is_restored
         return self.job
 
-    def find_run_step(self, node: NodeSession, stages: TrainerStages) -> int:
+    def find_run_step(self, node: Session, stages: TrainerStages) -> int:
         """Return the run's step if other nodes are in the middle of this training, so that this one skips there.
 
         Otherwise return 0, also after a remote checkpoint, or if this process has trained in the run before.
         """
         if self.position.is_restored or stages.is_further:
             return 0
-        step = node.run_on_leader(lambda session: session.global_step if session.metrics()["live_nodes"] > 1 else 0)
+        step = node.run_on_leader(lambda leader: leader.global_step if leader.metrics()["live_nodes"] > 1 else 0)
         return step if step < self._steps else 0
 
     def skip_to(self, step: int) -> None:
