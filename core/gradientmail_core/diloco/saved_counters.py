@@ -9,13 +9,13 @@ otherwise the next snapshot replaces it.
 """
 
 import base64
-import binascii
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from types import MappingProxyType
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
+from msgspec import Meta
 
 from gradientmail_core.algorithms.alignment import AdaptiveState
 from gradientmail_core.diloco.learner.aligner import AlignmentState
@@ -35,12 +35,14 @@ from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.committed_payloads import load_participants
 from gradientmail_core.protocol.keys import MAX_FRAGMENTS
 from gradientmail_core.protocol.strict_json import (
-    HEX,
-    MAX_COUNT,
-    SHA256,
-    Fields,
+    Count,
+    Hex,
     InvalidField,
+    Name,
     Rejected,
+    Sha256,
+    convert,
+    matching,
     parse_or_reject,
 )
 from gradientmail_core.tensors.error_feedback import Residual
@@ -169,6 +171,53 @@ async def read_merged_tokens(
 # -- JSON --------------------------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True, slots=True)
+class _StoredCounters:
+    version: Count
+    record_digest: Sha256
+    due_step: Count
+    aligned_step: Count
+    aligned_tokens: Count
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredAlignment:
+    carrying: bool
+    streak: Count
+    rebases: Count
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredResidual:
+    record: Sha256
+    codec: Name
+    dtype: Annotated[str, matching("|".join(RESIDUAL_DTYPES))]
+    values: str
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredCheckpoint:
+    """A :class:`NodeCheckpoint` as plain JSON. Each list has one entry for each fragment."""
+
+    version: Annotated[int, Meta(ge=0, le=FORMAT_VERSION)]
+    run: Hex
+    local_step: Count
+    tokens: Count
+    step_offset: Count
+    joined_at_step: Count
+    poisoned_snapshots: Count
+    counters: Annotated[list[_StoredCounters], Meta(max_length=MAX_FRAGMENTS)]
+    token_totals: list[object]
+    alignments: list[_StoredAlignment]
+    residuals: list[object]
+
+    def check(self) -> None:
+        if not len(self.token_totals) == len(self.alignments) == len(self.residuals) == len(self.counters):
+            raise InvalidField("its lists have different lengths")
+        if any(one.aligned_step > self.local_step or one.aligned_tokens > self.tokens for one in self.counters):
+            raise InvalidField("a fragment counts more training than the node")
+
+
 def checkpoint_to_json(
     run: str,
     state: LearnerState,
@@ -176,58 +225,41 @@ def checkpoint_to_json(
     residuals: Sequence[SavedResidual | None],
 ) -> dict[str, object]:
     """Return the checkpoint as plain JSON. It is small, except for the residuals of error feedback."""
-    return {
-        "version": FORMAT_VERSION,
-        "run": run,
-        "local_step": state.local_step,
-        "tokens": state.tokens,
-        "step_offset": state.step_offset,
-        "joined_at_step": state.joined_at_step,
-        "poisoned_snapshots": state.poisoned_snapshots,
-        "counters": [
-            {
-                "version": counters.version,
-                "record_digest": counters.record_digest,
-                "due_step": counters.due_step,
-                "aligned_step": counters.aligned_step,
-                "aligned_tokens": counters.aligned_tokens,
-            }
-            for counters in state.counters
+    stored = _StoredCheckpoint(
+        version=FORMAT_VERSION,
+        run=run,
+        local_step=state.local_step,
+        tokens=state.tokens,
+        step_offset=state.step_offset,
+        joined_at_step=state.joined_at_step,
+        poisoned_snapshots=state.poisoned_snapshots,
+        counters=[
+            _StoredCounters(one.version, one.record_digest, one.due_step, one.aligned_step, one.aligned_tokens)
+            for one in state.counters
         ],
-        "token_totals": totals_to_json(state.token_totals),
-        "alignments": [
-            {"carrying": alignment.mode.carrying, "streak": alignment.mode.streak, "rebases": alignment.rebases}
-            for alignment in alignment_states
-        ],
-        "residuals": [residual_to_json(residual) for residual in residuals],
-    }
+        token_totals=totals_to_json(state.token_totals),
+        alignments=[_StoredAlignment(one.mode.carrying, one.mode.streak, one.rebases) for one in alignment_states],
+        residuals=[residual_to_json(residual) for residual in residuals],
+    )
+    return asdict(stored)
 
 
 def parse_checkpoint(state: Mapping[str, object]) -> NodeCheckpoint:
     """Parse what :func:`checkpoint_to_json` returned; raise :class:`ConfigurationError` for anything else."""
 
     def parse() -> NodeCheckpoint:
-        fields = Fields(dict(state))
-        fields.count("version", FORMAT_VERSION)
-        counters = tuple(_parse_counters(entry) for entry in fields.objects("counters", MAX_FRAGMENTS))
-        totals = tuple(parse_totals(entry) for entry in fields.objects("token_totals", MAX_FRAGMENTS))
-        alignments = tuple(_parse_alignment_state(entry) for entry in fields.objects("alignments", MAX_FRAGMENTS))
-        residuals = tuple(parse_residual(entry) for entry in fields.items("residuals", MAX_FRAGMENTS))
-        if not len(totals) == len(alignments) == len(residuals) == len(counters):
-            raise InvalidField("its lists have different lengths")
+        stored = convert(dict(state), _StoredCheckpoint)
         learner = LearnerState(
-            counters=counters,
-            local_step=fields.count("local_step"),
-            tokens=fields.count("tokens"),
-            step_offset=fields.count("step_offset"),
-            joined_at_step=fields.count("joined_at_step"),
-            poisoned_snapshots=fields.count("poisoned_snapshots"),
-            token_totals=totals,
+            counters=tuple(FragmentCounters(**asdict(one)) for one in stored.counters),
+            local_step=stored.local_step,
+            tokens=stored.tokens,
+            step_offset=stored.step_offset,
+            joined_at_step=stored.joined_at_step,
+            poisoned_snapshots=stored.poisoned_snapshots,
+            token_totals=tuple(map(parse_totals, stored.token_totals)),
         )
-        for fragment in counters:
-            if fragment.aligned_step > learner.local_step or fragment.aligned_tokens > learner.tokens:
-                raise InvalidField("a fragment counts more training than the node")
-        return NodeCheckpoint(fields.text("run", HEX), learner, alignments, residuals)
+        alignments = (AlignmentState(AdaptiveState(one.carrying, one.streak), one.rebases) for one in stored.alignments)
+        return NodeCheckpoint(stored.run, learner, tuple(alignments), tuple(map(parse_residual, stored.residuals)))
 
     checkpoint = parse_or_reject(parse)
     if isinstance(checkpoint, Rejected):
@@ -237,22 +269,6 @@ def parse_checkpoint(state: Mapping[str, object]) -> NodeCheckpoint:
     return checkpoint
 
 
-def _parse_counters(fields: Fields) -> FragmentCounters:
-    """Parse one fragment's counters from a checkpoint's JSON."""
-    return FragmentCounters(
-        version=fields.count("version"),
-        record_digest=fields.text("record_digest", SHA256),
-        due_step=fields.count("due_step"),
-        aligned_step=fields.count("aligned_step"),
-        aligned_tokens=fields.count("aligned_tokens"),
-    )
-
-
-def _parse_alignment_state(fields: Fields) -> AlignmentState:
-    """Parse the state of one fragment's aligner from a checkpoint's JSON."""
-    return AlignmentState(AdaptiveState(fields.flag("carrying"), fields.count("streak")), fields.count("rebases"))
-
-
 def residual_to_json(saved: SavedResidual | None) -> dict[str, object] | None:
     """Return an error-feedback residual as plain JSON, with its values in base64; None if there are no values."""
     if saved is None or saved.residual.values is None:
@@ -260,25 +276,22 @@ def residual_to_json(saved: SavedResidual | None) -> dict[str, object] | None:
     values = saved.residual.values
     dtype = "BF16" if values.dtype == np.uint16 else "F32"
     text = base64.b64encode(values.astype(RESIDUAL_DTYPES[dtype]).tobytes()).decode()
-    return {"record": saved.record_digest, "codec": saved.codec, "dtype": dtype, "values": text}
+    return asdict(_StoredResidual(saved.record_digest, saved.codec, dtype, text))
 
 
 def parse_residual(raw: object) -> SavedResidual | None:
     """Parse what :func:`residual_to_json` returned; raise :class:`InvalidField` for anything else."""
     if raw is None:
         return None
-    fields = Fields(raw, "residual")
-    dtype = RESIDUAL_DTYPES.get(fields.text("dtype", longest=8))
-    if dtype is None:
-        raise InvalidField("a residual has an unknown dtype")
+    stored = convert(raw, _StoredResidual)
+    dtype = RESIDUAL_DTYPES[stored.dtype]
     try:
-        body = base64.b64decode(fields.text("values", longest=MAX_COUNT), validate=True)
-    except binascii.Error:
+        body = base64.b64decode(stored.values, validate=True)
+    except ValueError:
         raise InvalidField("a residual is not in base64") from None
     if len(body) % dtype.itemsize:
         raise InvalidField("a residual ends within a value")
     values = np.frombuffer(body, dtype).astype(dtype.newbyteorder("="))
     if not is_finite(values if values.dtype == np.float32 else copy_as_fp32(values)):
         raise InvalidField("a residual is not finite")
-    residual = Residual(values)
-    return SavedResidual(fields.text("record", SHA256), fields.text("codec", longest=64), residual)
+    return SavedResidual(stored.record, stored.codec, Residual(values))

@@ -15,7 +15,10 @@ from dataclasses import dataclass, field, replace
 
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import RoundRecord
-from gradientmail_core.protocol.strict_json import Fields
+from gradientmail_core.protocol.strict_json import (
+    Count,
+    convert,
+)
 
 MAX_REMEMBERED = 10_000
 """The most names or keys of one kind that a node keeps, so that new nodes or garbage can't fill its memory."""
@@ -115,16 +118,21 @@ def add_to_totals(totals: TokenTotals, merged: int, dropped: Iterable[tuple[str,
     return replace(totals, merged=totals.merged + merged, dropped=tuple(sorted(by_cause.items())))
 
 
+@dataclass(frozen=True, slots=True)
+class _StoredTotals:
+    merged: Count
+    dropped: Mapping[str, Count]
+
+
 def totals_to_json(totals: Sequence[TokenTotals]) -> list[object]:
     """Return the merged and dropped tokens of each fragment as plain JSON, for a checkpoint."""
     return [{"merged": fragment_totals.merged, "dropped": dict(fragment_totals.dropped)} for fragment_totals in totals]
 
 
-def parse_totals(fields: Fields) -> TokenTotals:
+def parse_totals(raw: object) -> TokenTotals:
     """Parse one fragment's token totals from the JSON of :func:`totals_to_json`, or raise ``InvalidField``."""
-    dropped = fields.object("dropped")
-    causes = sorted(fields.mapping("dropped"))
-    return TokenTotals(fields.count("merged"), tuple((cause, dropped.count(cause)) for cause in causes))
+    stored = convert(raw, _StoredTotals)
+    return TokenTotals(stored.merged, tuple(sorted(stored.dropped.items())))
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,10 +5,9 @@ Each node writes its own record, for each length that the job has had::
     job/endings/{step:010d}-{node}
 """
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
 
 import numpy as np
 
@@ -19,13 +18,12 @@ from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.node_names import NODE_PATTERN
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES, digest
-from gradientmail_core.protocol.strict_json import SHA256, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import Count, Sha256, decode, matching
 from gradientmail_core.tensors.kernels import checksum
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
 ENDINGS: Final = f"{JOB}endings/"
-_NODE: Final = re.compile(NODE_PATTERN + r"\Z")
 # The lowest mantissa bits of an fp32 value, which are 0 if it was converted from the shorter format.
 _BELOW_BF16 = 0xFFFF
 _BELOW_FP16 = 0x1FFF
@@ -43,12 +41,12 @@ class Ending:
         left_out: How many further ones the node's script asks for, which the job hasn't made.
     """
 
-    node: str
-    step: int
-    weights: str
-    precision: str
-    evaluations: int
-    left_out: int
+    node: Annotated[str, matching(NODE_PATTERN)]
+    step: Count
+    weights: Sha256
+    precision: Sha256
+    evaluations: Count
+    left_out: Count
 
     @property
     def key(self) -> str:
@@ -107,22 +105,9 @@ async def read_endings(mailbox: Mailbox, step: int) -> list[Ending]:
 
     async def read(key: str) -> object:
         body = await bounded_get(mailbox, key, MAX_RECORD_BYTES) or b""
-        return parse_or_reject(lambda: _parse(body))
+        return decode(body, Ending, MAX_RECORD_BYTES)
 
     keys = [entry.key for entry in await list_all(mailbox, ENDINGS) if entry.key.startswith(f"{ENDINGS}{step:010d}-")]
     records = await transfer_each(keys[:MAX_PARTICIPANTS], read)
     pairs = zip(records, keys, strict=False)
     return [record for record, key in pairs if isinstance(record, Ending) and record.key == key]
-
-
-def _parse(body: bytes) -> Ending:
-    """Parse a stored :class:`Ending`. Raises :class:`InvalidField` if it is malformed."""
-    fields = parse_object(body, MAX_RECORD_BYTES)
-    return Ending(
-        weights=fields.text("weights", SHA256),
-        precision=fields.text("precision", SHA256),
-        evaluations=fields.count("evaluations"),
-        left_out=fields.count("left_out"),
-        node=fields.text("node", _NODE),
-        step=fields.count("step"),
-    )

@@ -14,8 +14,9 @@ Special cases (Failures):
 
 import math
 from dataclasses import dataclass
-from functools import partial
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Meta
 
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.errors import MailboxError
@@ -24,7 +25,13 @@ from gradientmail_core.mailbox.base import Mailbox, list_all
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES
-from gradientmail_core.protocol.strict_json import InvalidField, canonical_json, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import (
+    Count,
+    InvalidField,
+    Omissible,
+    canonical_json,
+    decode,
+)
 from gradientmail_core.utils.clock import Clock, DeadlineExceeded
 
 VERDICTS: Final = f"{JOB}verdicts/"
@@ -54,10 +61,14 @@ class Verdict:
         untimed_steps: The first steps of the job, which ``speed_up`` doesn't cover because the node joined later.
     """
 
-    steps: int
-    equivalent_steps: int
-    speed_up: float
-    untimed_steps: int = 0
+    steps: Count
+    equivalent_steps: Count
+    speed_up: Annotated[float, Meta(ge=0, le=MAX_PARTICIPANTS)]
+    untimed_steps: Omissible[Count] = 0
+
+    def check(self) -> None:
+        if self.equivalent_steps > self.steps or self.untimed_steps >= self.steps:
+            raise InvalidField("it counts more steps than the job has")
 
     @property
     def key(self) -> str:
@@ -127,7 +138,7 @@ async def agree_on_verdict(mailbox: Mailbox, clock: Clock, own: Verdict, seen_st
     except (DeadlineExceeded, MailboxError):
         return None
     body = canonical_json(own) if isinstance(outcome, Created) else outcome.body
-    verdict = parse_or_reject(lambda: _parse(body, own.steps))
+    verdict = decode(body, Verdict, MAX_RECORD_BYTES, steps=own.steps)
     if not isinstance(verdict, Verdict):
         return None
     return own if verdict.untimed_steps and not own.untimed_steps else verdict
@@ -138,18 +149,6 @@ async def read_verdict(mailbox: Mailbox) -> Verdict | None:
     for entry in (await list_all(mailbox, VERDICTS))[-1:]:
         body = await bounded_get(mailbox, entry.key, MAX_RECORD_BYTES) or b""
         steps = entry.key.removeprefix(VERDICTS)
-        verdict = parse_or_reject(partial(_parse, body, int(steps))) if steps.isdecimal() else None
+        verdict = decode(body, Verdict, MAX_RECORD_BYTES, steps=int(steps)) if steps.isdecimal() else None
         return verdict if isinstance(verdict, Verdict) else None
     return None
-
-
-def _parse(body: bytes, steps: int) -> Verdict:
-    """Parse a stored :class:`Verdict`. Raises :class:`InvalidField` unless it is valid for a job of ``steps`` steps."""
-    fields = parse_object(body, MAX_RECORD_BYTES)
-    untimed = fields.count("untimed_steps", steps - 1) if "untimed_steps" in fields else 0
-    verdict = Verdict(
-        fields.count("steps"), fields.count("equivalent_steps", steps), fields.number("speed_up"), untimed
-    )
-    if verdict.steps != steps or not 0 <= verdict.speed_up <= MAX_PARTICIPANTS:
-        raise InvalidField("it doesn't describe this job")
-    return verdict

@@ -20,12 +20,21 @@ from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
-from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, find_newer_assignment
+from gradientmail_core.protocol.job_records import (
+    FIRST_JOB_FORMAT,
+    Assignment,
+    Job,
+    assignment_key,
+    find_newer_assignment,
+)
 from gradientmail_core.protocol.keys import BLOBS, LIVE, MANIFEST, HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.order_records import ORDERS, agree_on_bytes
-from gradientmail_core.protocol.records import STEPS_FORMAT, Manifest, digest
+from gradientmail_core.protocol.records import Manifest, digest
 from gradientmail_core.protocol.step_sets import NO_STEPS
-from gradientmail_core.protocol.strict_json import canonical_json
+from gradientmail_core.protocol.strict_json import (
+    canonical_json,
+    record_fields,
+)
 from gradientmail_core.utils.limits import MAX_WHOLE
 from gradientmail_core.utils.polling import PAID
 
@@ -118,8 +127,8 @@ async def _write_fence(host: Host, manifest: Manifest) -> Assignment | None:
     """
     run = manifest.run
     mark = "fence" if manifest.format < SKIPS_FENCES else f"fence_{NEWEST_FORMAT}"
-    other_job = Assignment(run, "0", Job(MAX_WHOLE, samples=1), NO_STEPS, NO_STEPS)
-    fence = canonical_json(json.loads(other_job.encode()) | {"format": STEPS_FORMAT, mark: True})
+    other_job = Assignment(run, "0", Job(MAX_WHOLE, samples=1), NO_STEPS, NO_STEPS, format=FIRST_JOB_FORMAT)
+    fence = canonical_json(record_fields(other_job) | {mark: True})
     while True:
         count, assignment = await find_newer_assignment(host.mailbox, run, 0)
         if isinstance(await create_once(host.mailbox, host.clock, assignment_key(count), fence), Created):

@@ -31,19 +31,19 @@ This is what each format added, with a git commit that writes it. Formats 3 and 
   rates no ``momentum``, and snapshots no ``unmoved``. An upgraded manifest has ``conventions`` in place of ``origin``.
 """
 
-import json
 import shlex
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Conventions, Manifest, digest, parse_manifest
+from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Conventions, Manifest, digest
 from gradientmail_core.protocol.strict_json import (
-    SHA256,
-    InvalidField,
+    Count,
+    Omissible,
     Rejected,
-    canonical_json,
-    parse_object,
+    Sha256,
+    convert,
+    load_object,
     parse_or_reject,
 )
 
@@ -58,6 +58,20 @@ PAYLOAD_CHECKSUMS_SINCE: Final = 12
 SEEDS_OF_OTHER_RUNS_SINCE: Final = 13
 
 
+@dataclass(frozen=True, slots=True)
+class _Origin:
+    """The manifest with which a job began, if an earlier release has upgraded it."""
+
+    format: Count
+    digest: Sha256
+
+
+@dataclass(frozen=True, slots=True)
+class _History:
+    format: Count
+    origin: Omissible[_Origin | None] = None
+
+
 def read_older_manifest(body: bytes, url: str) -> Manifest | Rejected:
     """Parse the manifest of an older format, and add the conventions that its run must keep.
 
@@ -70,36 +84,26 @@ def read_older_manifest(body: bytes, url: str) -> Manifest | Rejected:
             f"Stop its nodes. Then convert it, with your script's whole URL: gradientmail migrate {shlex.quote(url)}",
         )
 
-    def parse() -> Manifest | Rejected:
-        fields = parse_object(body, MAX_MANIFEST_BYTES)
-        stored_format = fields.count("format")
-        manifest = parse_manifest(body if stored_format >= BASE_SINCE else _add_missing_fields(body, stored_format))
-        if isinstance(manifest, Rejected):
-            return manifest
+    def parse() -> Manifest:
+        stored = load_object(bytes(body), MAX_MANIFEST_BYTES)
+        history = convert(stored, _History)
+        if history.format < BASE_SINCE:  # only its format said if it is a job's
+            stored |= {"base": [], "splits_work": history.format == JOBS_SINCE}
+        manifest = convert(stored, Manifest)
 
-        # A job that an earlier release has upgraded names the manifest with which it began.
-        origin = fields.object("origin") if "origin" in fields else None
-        first_format = stored_format if origin is None else origin.count("format")
+        origin = history.origin or _Origin(manifest.format, digest(body))
         seeds_since = SEEDS_OF_JOBS_SINCE if manifest.splits_work else SEEDS_OF_OTHER_RUNS_SINCE
         conventions = Conventions(
-            first_digest=digest(body) if origin is None else origin.text("digest", SHA256),
-            has_result_checksums=first_format >= RESULT_CHECKSUMS_SINCE,
-            has_payload_checksums=first_format >= PAYLOAD_CHECKSUMS_SINCE,
-            has_older_seeds=first_format < seeds_since,
-            has_pulse=stored_format >= PULSE_SINCE,
-            allows_compaction=stored_format >= COMPACTION_SINCE,
+            first_digest=origin.digest,
+            has_result_checksums=origin.format >= RESULT_CHECKSUMS_SINCE,
+            has_payload_checksums=origin.format >= PAYLOAD_CHECKSUMS_SINCE,
+            has_older_seeds=origin.format < seeds_since,
+            has_pulse=manifest.format >= PULSE_SINCE,
+            allows_compaction=manifest.format >= COMPACTION_SINCE,
         )
         return replace(manifest, conventions=conventions)
 
     return parse_or_reject(parse)
-
-
-def _add_missing_fields(body: bytes, stored_format: int) -> bytes:
-    """Return a manifest from before :data:`BASE_SINCE` with today's fields. Only its format said if it is a job's."""
-    try:
-        return canonical_json(json.loads(bytes(body)) | {"base": [], "splits_work": stored_format == JOBS_SINCE})
-    except ValueError as error:  # a number such as 1e999
-        raise InvalidField(str(error)) from error
 
 
 def is_tape_manifest(manifest: bytes) -> bool:
@@ -109,5 +113,5 @@ def is_tape_manifest(manifest: bytes) -> bool:
     """
     if b'"closers"' not in manifest:
         return False
-    fields = parse_or_reject(lambda: parse_object(manifest, len(manifest)))
+    fields = parse_or_reject(lambda: load_object(manifest, len(manifest)))
     return not isinstance(fields, Rejected) and "closers" in fields and "theta" in fields

@@ -9,12 +9,31 @@ Created once, and never changed or deleted::
 The payload is deleted like any other of its round, so a record doesn't prove that it is still there.
 """
 
+from dataclasses import dataclass
+
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import FULL, is_blob_key, parse_blob_round
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Manifest, Section
-from gradientmail_core.protocol.strict_json import SHA256, Rejected, canonical_json, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import (
+    Name,
+    Rejected,
+    Sha256,
+    Text,
+    canonical_json,
+    decode,
+)
 from gradientmail_core.utils.clock import Clock
+
+
+@dataclass(frozen=True, slots=True)
+class _CopyRecord:
+    """It needs no nonce, because it doesn't matter which node has written it."""
+
+    run: str
+    key: Text
+    sha256: Sha256
+    codec: Name
 
 
 def copy_record_key(round: int) -> str:
@@ -23,11 +42,8 @@ def copy_record_key(round: int) -> str:
 
 
 def encode_copy_record(run: str, copy: Section) -> bytes:
-    """Return the canonical JSON of a record that points to a full copy of a fragment's parameters.
-
-    The record needs no nonce, because it doesn't matter which node has written it.
-    """
-    return canonical_json({"run": run, "key": copy.key, "sha256": copy.sha256, "codec": copy.codec})
+    """Return the canonical JSON of a record that points to a full copy of a fragment's parameters."""
+    return canonical_json(_CopyRecord(run, copy.key, copy.sha256, copy.codec))
 
 
 async def record_copy(mailbox: Mailbox, clock: Clock, run: str, copy: Section) -> bool:
@@ -49,13 +65,7 @@ async def read_copy_record(mailbox: Mailbox, manifest: Manifest, round: int) -> 
     body = await bounded_get(mailbox, copy_record_key(round), MAX_RECORD_BYTES) if manifest.splits_work else None
     if body is None:
         return None
-
-    def parse() -> Section | None:
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        key = fields.text("key")
-        if fields.text("run") != manifest.run or not is_blob_key(key) or parse_blob_round(key) != round:
-            return None
-        return Section("copy", key, fields.text("sha256", SHA256), fields.text("codec", longest=64))
-
-    copy = parse_or_reject(parse)
-    return None if isinstance(copy, Rejected) else copy
+    copy = decode(body, _CopyRecord, MAX_RECORD_BYTES, run=manifest.run)
+    if isinstance(copy, Rejected) or not is_blob_key(copy.key) or parse_blob_round(copy.key) != round:
+        return None
+    return Section("copy", copy.key, copy.sha256, copy.codec)

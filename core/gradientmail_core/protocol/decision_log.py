@@ -10,24 +10,31 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
+
+from msgspec import Meta
 
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.keys import JOB
-from gradientmail_core.protocol.records import MAX_LISTED, MAX_RECORD_BYTES, MAX_SECONDS
+from gradientmail_core.protocol.records import MAX_LISTED, MAX_RECORD_BYTES
 from gradientmail_core.protocol.strict_json import (
-    HEX,
-    Fields,
+    Count,
+    Hex,
     InvalidField,
+    Name,
     Rejected,
+    Seconds,
+    Text,
     canonical_json,
-    parse_object,
+    convert,
+    load_object,
     parse_or_reject,
+    record_fields,
 )
 
 DECISIONS: Final = f"{JOB}decisions/"
-ENTRY_FORMAT = 6
+ENTRY_FORMAT: Final = 6
 """The ``format`` in every entry. The entries got their fields with this format of the run."""
 MAX_ENTRY_BYTES: Final = 16 * MAX_RECORD_BYTES
 """Enough for several metrics for each of ten thousand classes."""
@@ -63,9 +70,9 @@ class Monitor:
         count: How many of the best models the script keeps.
     """
 
-    name: str
+    name: Text
     is_higher_better: bool = False
-    count: int = 1
+    count: Count = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +88,11 @@ class Claim:
         model: The id of the kept model that is evaluated; None until there is one.
     """
 
-    step: int
-    node: str
-    incarnation: str
-    merged: int
-    model: int | None = None
+    step: Count
+    node: Name
+    incarnation: Hex
+    merged: Count
+    model: Count | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,13 +108,13 @@ class Result:
         model: The id of the evaluated model, which the mailbox keeps; None if other weights were evaluated.
     """
 
-    step: int
+    step: Count
     metrics: Metrics
     calls: tuple[Call, ...] = ()
-    monitors: tuple[Monitor, ...] = ()
-    node: str = ""
-    seconds: float = 0.0
-    model: int | None = None
+    monitors: Annotated[tuple[Monitor, ...], Meta(max_length=MAX_LISTED)] = ()
+    node: Name = ""
+    seconds: Seconds = 0.0
+    model: Count | None = None
 
     @property
     def is_cancelled(self) -> bool:
@@ -125,11 +132,34 @@ class Result:
 class Stop:
     """A log entry for an early stop: the script on ``node`` has ended the whole job after ``step``."""
 
-    step: int
-    node: str
+    step: Count
+    node: Name
 
 
 Entry: TypeAlias = Claim | Result | Stop
+
+
+@dataclass(frozen=True, slots=True)
+class _Header:
+    """The fields that are stored beside those of each entry."""
+
+    format: int
+    run: str
+    kind: Literal["claim", "result", "stop"]
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredCall:
+    hook: Text
+    values: str
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredMetrics:
+    """The fields of a result that hold metrics. These are JSON inside a string, to keep their order and allow NaN."""
+
+    metrics: str
+    calls: Annotated[tuple[_StoredCall, ...], Meta(max_length=MAX_CALLS)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,14 +260,11 @@ def decision_key(number: int) -> str:
 
 
 def encode_entry(entry: Entry, run: str) -> bytes:
-    """Return a claim, result or stop as the canonical JSON that the decision log stores.
-
-    Metrics are JSON inside a string, which keeps their order and allows NaN.
-    """
-    values = {name: getattr(entry, name) for name in entry.__slots__}
+    """Return a claim, result or stop as the canonical JSON that the decision log stores."""
+    values = record_fields(entry)
     if isinstance(entry, Result):
-        calls = [{"hook": call.hook, "values": json.dumps(call.values)} for call in entry.calls]
-        values |= {"metrics": json.dumps(entry.metrics), "calls": calls}
+        calls = tuple(_StoredCall(call.hook, json.dumps(call.values)) for call in entry.calls)
+        values |= record_fields(_StoredMetrics(json.dumps(entry.metrics), calls))
     return canonical_json({"format": ENTRY_FORMAT, "run": run, "kind": type(entry).__name__.lower(), **values})
 
 
@@ -245,41 +272,25 @@ def parse_entry(body: bytes | str, run: str) -> Entry | Rejected:
     """Parse a claim, result or stop of the decision log; reject it if it is invalid or of another run."""
 
     def parse() -> Entry:
-        fields = parse_object(body, MAX_ENTRY_BYTES)
-        if fields.count("format") != ENTRY_FORMAT or fields.text("run") != run:
-            raise InvalidField("it belongs to another run")
-        kind = fields.text("kind")
-        step = fields.count("step")
-        node = fields.text("node", longest=64)
-        if kind == "stop":
-            return Stop(step, node)
-
-        model = fields.optional_count("model")
-        if kind == "claim":
-            return Claim(step, node, fields.text("incarnation", HEX), fields.count("merged"), model)
-        if kind != "result":
-            raise InvalidField("its kind is unknown")
-
-        calls = (Call(call.text("hook"), _parse_metrics(call, "values")) for call in fields.objects("calls", MAX_CALLS))
-        monitors = (
-            Monitor(monitor.text("name"), monitor.flag("is_higher_better"), monitor.count("count"))
-            for monitor in fields.objects("monitors", MAX_LISTED)
-        )
-        seconds = min(max(fields.number("seconds"), 0.0), MAX_SECONDS)
-        return Result(step, _parse_metrics(fields, "metrics"), tuple(calls), tuple(monitors), node, seconds, model)
+        stored = load_object(body, MAX_ENTRY_BYTES)
+        match convert(stored, _Header, run=run, format=ENTRY_FORMAT).kind:
+            case "stop":
+                return convert(stored, Stop)
+            case "claim":
+                return convert(stored, Claim)
+            case "result":
+                texts = convert(stored, _StoredMetrics)
+                calls = [(call.hook, _load_metrics(call.values)) for call in texts.calls]
+                return convert(stored | {"metrics": _load_metrics(texts.metrics), "calls": calls}, Result)
 
     return parse_or_reject(parse)
 
 
-def _parse_metrics(fields: Fields, name: str) -> Metrics:
-    """Parse the metrics that a string field holds as a JSON object; raise :class:`InvalidField` otherwise."""
+def _load_metrics(text: str) -> object:
     try:
-        metrics = json.loads(fields.text(name, longest=MAX_ENTRY_BYTES))
+        return json.loads(text)
     except (ValueError, RecursionError):
-        metrics = None
-    if not isinstance(metrics, dict):
-        raise InvalidField(f"{name} is not a JSON object")
-    return metrics
+        raise InvalidField("its metrics are not valid JSON") from None
 
 
 async def read_decisions(

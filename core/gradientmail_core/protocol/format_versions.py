@@ -5,12 +5,12 @@ here. Old nodes then stop before they write, instead of taking new records for d
 ``migrate/older_manifests.py`` says what each format added.
 """
 
-import re
 from collections.abc import Mapping
-from typing import Final
+from dataclasses import dataclass
+from typing import Annotated, Final
 
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.protocol.strict_json import Rejected, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import Count, Rejected, decode, matching
 
 FORMATS: Final[Mapping[int, str]] = {
     1: "0.1.0",
@@ -38,7 +38,15 @@ READABLE_SINCE: Final = "readable_since"
 It exists from format 2 on, and keeps its name and meaning in all later formats.
 """
 
-_VERSION: Final = re.compile(r"[0-9][0-9a-z.+]{0,31}\Z")
+
+@dataclass(frozen=True, slots=True)
+class _Format:
+    format: Count
+
+
+@dataclass(frozen=True, slots=True)
+class _FirstReader:
+    readable_since: Annotated[str, matching("[0-9][0-9a-z.+]{0,31}")]
 
 
 def check_format(manifest: bytes, url: str) -> int | None:
@@ -47,15 +55,16 @@ def check_format(manifest: bytes, url: str) -> int | None:
     Raises:
         RunMismatch: The format is too new for this library. The message names the run's mailbox ``url``.
     """
-    fields = parse_or_reject(lambda: parse_object(manifest, len(manifest)))
-    if isinstance(fields, Rejected):
+    stored = decode(manifest, _Format, len(manifest))
+    if isinstance(stored, Rejected):
         return None
-    number = parse_or_reject(lambda: fields.count("format"))
-    if isinstance(number, Rejected):
-        return None
+    number = stored.format
     if number > max(FORMATS):
-        version = parse_or_reject(lambda: fields.text(READABLE_SINCE, _VERSION))
-        wanted = f"in a version that reads format {number}" if isinstance(version, Rejected) else f"{version} or newer"
+        reader = decode(manifest, _FirstReader, len(manifest))
+        if isinstance(reader, Rejected):
+            wanted = f"in a version that reads format {number}"
+        else:
+            wanted = f"{reader.readable_since} or newer"
         raise RunMismatch(
             f"The run at {url} has format {number}, and this version reads formats up to {max(FORMATS)}.",
             f"Use gradientmail-trainers {wanted}, as on the machine that created the run.",

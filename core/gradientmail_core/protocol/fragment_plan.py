@@ -7,14 +7,14 @@ valid only if each element of the model is in exactly one fragment.
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-from gradientmail_core.protocol.records import Manifest
+from gradientmail_core.protocol.records import Manifest, TensorEntry
 from gradientmail_core.protocol.strict_json import InvalidField, Rejected, parse_or_reject
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec
 
 WHOLE_TENSOR = (-1, -1)
 
 
-def encode_schema(schema: Schema) -> tuple[tuple[str, tuple[int, ...], str], ...]:
+def encode_schema(schema: Schema) -> tuple[TensorEntry, ...]:
     """Return the ``(name, shape, role)`` of each tensor, as the manifest stores a model's schema."""
     return tuple((tensor.name, tensor.shape, tensor.role) for tensor in schema.tensors)
 
@@ -32,7 +32,7 @@ def encode_plan(layouts: Sequence[FragmentLayout]) -> tuple[tuple[tuple[str, int
 
 def manifest_schema(manifest: Manifest) -> Schema:
     """Return the names, shapes and roles of a run's tensors as a :class:`Schema`, read from its manifest."""
-    tensors = [TensorSpec(name, shape, role) for name, shape, role in manifest.schema]  # type: ignore[arg-type]  # roles were checked when the manifest was read
+    tensors = [TensorSpec(name, shape, role) for name, shape, role in manifest.schema]
     return Schema.of(tensors, manifest.attribute)
 
 

@@ -27,33 +27,40 @@ that round and continues.
 
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
-from typing import Literal, TypeAlias, assert_never, cast, get_args
+from dataclasses import dataclass
+from typing import Annotated, Literal, TypeAlias, assert_never, cast
 
-from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key
-from gradientmail_core.protocol.node_names import is_node_id
-from gradientmail_core.protocol.records import FORMAT, MAX_PARTICIPANTS, MAX_RECORD_BYTES
+from msgspec import Meta
+
+from gradientmail_core.protocol.keys import is_blob_key
+from gradientmail_core.protocol.node_names import NODE_PATTERN
+from gradientmail_core.protocol.records import FORMAT, MAX_PARTICIPANTS, MAX_RECORD_BYTES, Round, Steps
 from gradientmail_core.protocol.strict_json import (
-    HEX,
-    SHA256,
-    Fields,
+    Count,
+    Hex,
     InvalidField,
+    Name,
+    Number,
     Rejected,
+    Sha256,
+    Text,
     canonical_json,
-    parse_object,
-    parse_or_reject,
+    clamped,
+    decode,
+    matching,
 )
 
 GOSSIP = "live/gossip/"
 METADATA = "gradientmail"
 
 ShareKind: TypeAlias = Literal["start", "grad", "mix2"]
+NodeId: TypeAlias = Annotated[str, matching(NODE_PATTERN)]
+FragmentNumber: TypeAlias = Annotated[int, Meta(ge=0, le=999)]  # keys have three digits for it
 
-_NODE = r"[a-z0-9](?:[a-z0-9._-]{0,62}[a-z0-9])?"
 _ROSTER = re.compile(r"live/gossip/(\d{10})/roster\Z", re.ASCII)
 _MEAN = re.compile(r"live/gossip/(\d{10})/(mix1|mean)-(\d{3})\Z", re.ASCII)
-_STAGED = re.compile(rf"live/gossip/(\d{{10}})/(start|grad)-(\d)-(\d{{3}})-({_NODE})\Z", re.ASCII)
-_MIXED = re.compile(rf"live/gossip/(\d{{10}})/mix2-(\d{{3}})-({_NODE})\Z", re.ASCII)
+_STAGED = re.compile(rf"live/gossip/(\d{{10}})/(start|grad)-(\d)-(\d{{3}})-({NODE_PATTERN})\Z", re.ASCII)
+_MIXED = re.compile(rf"live/gossip/(\d{{10}})/mix2-(\d{{3}})-({NODE_PATTERN})\Z", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,8 +156,8 @@ class Member:
         silent: If True, other nodes don't wait for this node.
     """
 
-    node: str
-    incarnation: str
+    node: NodeId
+    incarnation: Hex
     silent: bool = False
 
 
@@ -166,19 +173,23 @@ class RosterRecord:
     * ``mean``: in this round, the starts are averaged over all nodes.
     """
 
-    run: str
-    round: int
-    node: str
-    nonce: str
-    seed: str
-    members: tuple[Member, ...]
-    averagers: tuple[str, ...]
+    run: Hex
+    round: Round
+    node: NodeId
+    nonce: Hex
+    seed: Hex
+    members: Annotated[tuple[Member, ...], Meta(max_length=MAX_PARTICIPANTS)]
+    averagers: tuple[NodeId, ...]
     mean: bool
-    format: int = FORMAT
+    format: Literal[1] = FORMAT
+
+    def check(self) -> None:
+        if len({member.node for member in self.members}) != len(self.members):
+            raise InvalidField("it contains a member twice")
 
     def encode(self) -> bytes:
         """Return the roster as canonical JSON."""
-        return canonical_json(asdict(self))
+        return canonical_json(self)
 
     @property
     def active(self) -> tuple[str, ...]:
@@ -190,9 +201,13 @@ class RosterRecord:
 class PayloadReference:
     """A record's reference to a payload: its key under ``blobs/``, the sha256 of its data, and its codec's name."""
 
-    key: str
-    sha256: str
-    codec: str
+    key: Text
+    sha256: Sha256
+    codec: Name
+
+    def check(self) -> None:
+        if not is_blob_key(self.key):
+            raise InvalidField("the key of the payload is invalid")
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,22 +226,22 @@ class MeanRecord:
     * ``tokens``: tokens that all nodes had trained on before this round, as far as known.
     """
 
-    run: str
-    round: int
-    fragment: int
-    node: str
-    nonce: str
-    participants: tuple[str, ...]
-    name: str
+    run: Hex
+    round: Round
+    fragment: FragmentNumber
+    node: NodeId
+    nonce: Hex
+    participants: Annotated[tuple[NodeId, ...], Meta(max_length=MAX_PARTICIPANTS)]
+    name: Sha256
     payload: PayloadReference
-    base: str | None
-    spread: float
-    tokens: int
-    format: int = FORMAT
+    base: Sha256 | None
+    spread: Annotated[Number, clamped(0.0)]
+    tokens: Count
+    format: Literal[1] = FORMAT
 
     def encode(self) -> bytes:
         """Return the record as canonical JSON."""
-        return canonical_json(asdict(self))
+        return canonical_json(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,50 +257,23 @@ class ShareRecord:
     * ``steps``, ``tokens``: what the node trained since its previous start.
     """
 
-    run: str
-    round: int
+    run: Hex
+    round: Round
     kind: ShareKind
-    fragment: int
-    node: str
-    incarnation: str
-    base: str
-    base_round: int
-    data: str
-    codec: str
-    steps: int
-    tokens: int
-    format: int = FORMAT
+    fragment: FragmentNumber
+    node: NodeId
+    incarnation: Hex
+    base: Annotated[str, matching("([0-9a-f]{64})?")]
+    base_round: Round
+    data: Sha256
+    codec: Name
+    steps: Steps
+    tokens: Count
+    format: Literal[1] = FORMAT
 
     def encode(self) -> str:
         """Return the record as canonical JSON text, for the metadata of the share's payload."""
-        return canonical_json(asdict(self)).decode()
-
-
-def _parse_checked_fields(body: bytes | str, run: str) -> Fields:
-    """Parse a gossip record's JSON; raise :class:`InvalidField` unless it has the expected format and run id."""
-    fields = parse_object(body, MAX_RECORD_BYTES)
-    if fields.count("format") != FORMAT:
-        raise InvalidField("it has another format")
-    if fields.text("run", HEX) != run:
-        raise InvalidField("it belongs to another run")
-    return fields
-
-
-def _parse_node(fields: Fields) -> str:
-    """Return a record's field ``node``; raise :class:`InvalidField` unless it is a valid node name."""
-    return _check_node(fields.text("node", longest=64))
-
-
-def _check_node(item: object) -> str:
-    """Return a JSON value if it is a valid node name; otherwise raise :class:`InvalidField`."""
-    if not isinstance(item, str) or not is_node_id(item):
-        raise InvalidField("it contains an invalid node name")
-    return item
-
-
-def _parse_member(fields: Fields) -> Member:
-    """Parse one node's entry in the roster of a gossip round, or raise :class:`InvalidField`."""
-    return Member(_parse_node(fields), fields.text("incarnation", HEX), fields.flag("silent"))
+        return canonical_json(self).decode()
 
 
 def parse_roster(body: bytes, run: str, round: int, fragments: int) -> RosterRecord | Rejected:
@@ -294,35 +282,10 @@ def parse_roster(body: bytes, run: str, round: int, fragments: int) -> RosterRec
     Args:
         fragments: How many fragments the model has. The roster must name an averager for each.
     """
-
-    def parse() -> RosterRecord:
-        fields = _parse_checked_fields(body, run)
-        members = tuple(_parse_member(item) for item in fields.objects("members", MAX_PARTICIPANTS))
-        averagers = tuple(_check_node(item) for item in fields.items("averagers", fragments))
-        if fields.count("round", MAX_ROUND) != round or len(averagers) != fragments:
-            raise InvalidField("it belongs to another round or has another number of fragments")
-        if len({member.node for member in members}) != len(members):
-            raise InvalidField("it contains a member twice")
-        return RosterRecord(
-            run=run,
-            round=round,
-            node=_parse_node(fields),
-            nonce=fields.text("nonce", HEX),
-            seed=fields.text("seed", HEX),
-            members=members,
-            averagers=averagers,
-            mean=fields.flag("mean"),
-        )
-
-    return parse_or_reject(parse)
-
-
-def _parse_payload(fields: Fields) -> PayloadReference:
-    """Parse the key, digest and codec with which a record points to a payload, or raise :class:`InvalidField`."""
-    key = fields.text("key")
-    if not is_blob_key(key):
-        raise InvalidField("the key of the payload is invalid")
-    return PayloadReference(key, fields.text("sha256", SHA256), fields.text("codec", longest=64))
+    roster = decode(body, RosterRecord, MAX_RECORD_BYTES, run=run, round=round)
+    if isinstance(roster, RosterRecord) and len(roster.averagers) != fragments:
+        return Rejected("it has another number of fragments")
+    return roster
 
 
 def parse_mean(body: bytes, run: str, key: MeanKey) -> MeanRecord | Rejected:
@@ -330,31 +293,12 @@ def parse_mean(body: bytes, run: str, key: MeanKey) -> MeanRecord | Rejected:
 
     The record must belong to the run, and have the round, fragment and form (complete or change) of its ``key``.
     """
-
-    def parse() -> MeanRecord:
-        fields = _parse_checked_fields(body, run)
-        if (fields.count("round", MAX_ROUND), fields.count("fragment", 999)) != (key.round, key.fragment):
-            raise InvalidField("it belongs to another round or fragment")
-        name = fields.text("name", SHA256)
-        base = fields.optional_text("base", SHA256)
-        payload = _parse_payload(fields.object("payload"))
-        if key.full != (base is None) or (key.full and payload.sha256 != name):
-            raise InvalidField("its key is for the other form of the mean")
-        return MeanRecord(
-            run=run,
-            round=key.round,
-            fragment=key.fragment,
-            node=_parse_node(fields),
-            nonce=fields.text("nonce", HEX),
-            participants=tuple(_check_node(item) for item in fields.items("participants", MAX_PARTICIPANTS)),
-            name=name,
-            payload=payload,
-            base=base,
-            spread=max(fields.number("spread"), 0.0),
-            tokens=fields.count("tokens"),
-        )
-
-    return parse_or_reject(parse)
+    mean = decode(body, MeanRecord, MAX_RECORD_BYTES, run=run, round=key.round, fragment=key.fragment)
+    if isinstance(mean, Rejected):
+        return mean
+    if key.full != (mean.base is None) or (key.full and mean.payload.sha256 != mean.name):
+        return Rejected("its key is for the other form of the mean")
+    return mean
 
 
 def parse_share(
@@ -367,35 +311,11 @@ def parse_share(
     Args:
         incarnation: The id of the node's process that must have written the share; None accepts any process.
     """
-
-    def parse() -> ShareRecord:
-        fields = _parse_checked_fields(metadata.get(METADATA, ""), run)
-        record = ShareRecord(
-            run=run,
-            round=fields.count("round", MAX_ROUND),
-            kind=_parse_kind(fields),
-            fragment=fields.count("fragment", 999),
-            node=_parse_node(fields),
-            incarnation=fields.text("incarnation", HEX),
-            base=fields.text("base", re.compile(r"([0-9a-f]{64})?\Z")),
-            base_round=fields.count("base_round", MAX_ROUND),
-            data=fields.text("data", SHA256),
-            codec=fields.text("codec", longest=64),
-            steps=fields.count("steps", 2**31),
-            tokens=fields.count("tokens"),
-        )
-        if (record.round, record.kind, record.fragment, record.node) != (key.round, key.kind, key.fragment, key.node):
-            raise InvalidField("it belongs to another key")
-        if incarnation is not None and record.incarnation != incarnation:
-            raise InvalidField("it was written by another process of that node")
-        return record
-
-    return parse_or_reject(parse)
-
-
-def _parse_kind(fields: Fields) -> ShareKind:
-    """Return a share's field ``kind``; raise :class:`InvalidField` unless it is start, grad or mix2."""
-    kind = fields.text("kind")
-    if kind not in get_args(ShareKind):
-        raise InvalidField(f"unknown kind of share {kind[:20]!r}")
-    return cast(ShareKind, kind)
+    share = decode(metadata.get(METADATA, ""), ShareRecord, MAX_RECORD_BYTES, run=run)
+    if isinstance(share, Rejected):
+        return share
+    if (share.round, share.kind, share.fragment, share.node) != (key.round, key.kind, key.fragment, key.node):
+        return Rejected("it belongs to another key")
+    if incarnation is not None and share.incarnation != incarnation:
+        return Rejected("it was written by another process of that node")
+    return share

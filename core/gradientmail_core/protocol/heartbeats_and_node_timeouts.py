@@ -13,14 +13,14 @@ A listing may miss objects. A heartbeat that is missing from a listing therefore
 counts until it is too old.
 """
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
+from typing import Annotated, Literal
 
 from gradientmail_core.protocol.forged_numbers import MAX_HEARTBEAT_GAP
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
-from gradientmail_core.protocol.strict_json import Rejected, canonical_json, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import Rejected, canonical_json, decode, matching
 
 LEARNING_STATES: frozenset[NodeState] = frozenset({"t", "w", "l", "v"})
 TRAINING_STATES: frozenset[NodeState] = frozenset({"t", "l"})
@@ -36,8 +36,6 @@ MAX_HEARTBEAT_BYTES = 1024
 ROUNDING_SECONDS = 1e-3
 """More than the rounding error of adding clock readings, and much less than any timeout."""
 
-_FRAMEWORK = re.compile(r"[a-z0-9_.-]{1,40}\Z", re.ASCII)
-_UNIT = re.compile(r"(samples|tokens)\Z")
 _BY_NUMBER = attrgetter("number")
 
 
@@ -100,6 +98,16 @@ class KnownNodes:
         }
 
 
+@dataclass(frozen=True, slots=True)
+class _Framework:
+    framework: Annotated[str, matching("[a-z0-9_.-]{1,40}")]
+
+
+@dataclass(frozen=True, slots=True)
+class _DataUnit:
+    unit: Literal["samples", "tokens"]
+
+
 def encode_heartbeat(framework: str, unit: str = "") -> bytes:
     """Return the JSON body of a heartbeat, without empty fields. It is shown to people; nodes read only the key.
 
@@ -112,18 +120,14 @@ def encode_heartbeat(framework: str, unit: str = "") -> bytes:
 
 def parse_framework(body: bytes) -> str:
     """Return the name of the training framework in a heartbeat's body; empty if it is missing or invalid."""
-    return _parse_text(body, "framework", _FRAMEWORK)
+    stored = decode(body, _Framework, MAX_HEARTBEAT_BYTES)
+    return "" if isinstance(stored, Rejected) else stored.framework
 
 
 def parse_data_unit(body: bytes) -> str:
     """Return the unit of the data (samples or tokens) in a heartbeat's body; empty if it is missing or invalid."""
-    return _parse_text(body, "unit", _UNIT)
-
-
-def _parse_text(body: bytes, name: str, pattern: re.Pattern[str]) -> str:
-    """Return a string field of a heartbeat's JSON body; empty if it is missing or doesn't match ``pattern``."""
-    text = parse_or_reject(lambda: parse_object(body, MAX_HEARTBEAT_BYTES).text(name, pattern))
-    return "" if isinstance(text, Rejected) else text
+    stored = decode(body, _DataUnit, MAX_HEARTBEAT_BYTES)
+    return "" if isinstance(stored, Rejected) else stored.unit
 
 
 # -- updates -------------------------------------------------------------------------------------------------

@@ -7,24 +7,36 @@ Created once and never changed::
     job/assignments/{n:010d}        which process trains which steps; the valid one with the highest n counts
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Annotated
+
+from msgspec import Meta
 
 from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.protocol.format_versions import FORMATS, NEWEST_FORMAT
+from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.numbered_records import find_newer_record
-from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES, MAX_SECONDS, STEPS_FORMAT
-from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
+from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import (
-    HEX,
-    Fields,
+    Count,
+    Hex,
     InvalidField,
+    Name,
+    Number,
+    Omissible,
     Rejected,
+    Seconds,
     canonical_json,
-    parse_object,
+    clamped,
+    convert,
+    load_object,
     parse_or_reject,
 )
 from gradientmail_core.utils.limits import MAX_WHOLE, check_limit
+
+FIRST_JOB_FORMAT = 3
+"""The oldest ``format`` of an assignment. The last one before an upgrade still counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,9 +49,9 @@ class Job:
         samples: The samples of an epoch; 0 if unknown.
     """
 
-    steps: int
-    epoch_steps: int = 0
-    samples: int = 0
+    steps: Count
+    epoch_steps: Count = 0
+    samples: Count = 0
 
     def __post_init__(self) -> None:
         """Refuse an invalid number of steps, and cap the size of an epoch at what a record can hold."""
@@ -70,17 +82,17 @@ class Holder:
         transfer_seconds: How long it takes to download a fragment's merge and to upload its next update.
     """
 
-    node: str
-    incarnation: str
+    node: Name
+    incarnation: Hex
     steps: StepSet = NO_STEPS
-    untrained: int = 0
-    step_seconds: float = 0.0
-    since: int | None = 0
-    prefetched: int = 0
-    is_late: bool = False
-    sent: StepSet = NO_STEPS
-    slow_speed: int = 0
-    transfer_seconds: float = 0.0
+    untrained: Count = 0
+    step_seconds: Seconds = 0.0
+    since: Omissible[Count | None] = 0
+    prefetched: Omissible[Count] = 0
+    is_late: Omissible[bool] = False
+    sent: Omissible[StepSet] = NO_STEPS
+    slow_speed: Omissible[Count] = 0
+    transfer_seconds: Omissible[Annotated[Number, clamped(0.0)]] = 0.0
 
     @property
     def is_resting(self) -> bool:
@@ -106,13 +118,18 @@ class Assignment:
         holders: The processes, each with the unmerged steps that it has claimed.
     """
 
-    run: str
-    nonce: str
+    run: Hex
+    nonce: Hex
     job: Job
     earlier: StepSet
     free: StepSet
-    holders: tuple[Holder, ...] = ()
-    format: int = NEWEST_FORMAT
+    holders: Annotated[tuple[Holder, ...], Meta(max_length=MAX_PARTICIPANTS)] = ()
+    format: Annotated[int, Meta(ge=FIRST_JOB_FORMAT, le=NEWEST_FORMAT)] = NEWEST_FORMAT
+
+    def check(self) -> None:
+        wanted = self.wanted
+        if self.free - wanted or any(holder.steps - wanted for holder in self.holders):
+            raise InvalidField("it names steps that the job doesn't have")
 
     @property
     def wanted(self) -> StepSet:
@@ -136,48 +153,13 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
     """
 
     def parse() -> Assignment:
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        if not STEPS_FORMAT <= fields.count("format") <= NEWEST_FORMAT or fields.text("run", HEX) != run:
-            raise InvalidField("it belongs to another run")
-        if "fence" in fields or any(f"fence_{number}" in fields for number in FORMATS):
+        stored = load_object(body, MAX_RECORD_BYTES)
+        if any(name.startswith("fence") for name in stored):
             raise InvalidField("it only stops nodes of earlier versions")
-
-        job = fields.object("job")
-        assignment = Assignment(
-            run=run,
-            nonce=fields.text("nonce", HEX),
-            job=Job(job.count("steps"), job.count("epoch_steps"), job.count("samples")),
-            earlier=parse_steps(fields, "earlier"),
-            free=parse_steps(fields, "free"),
-            holders=tuple(_parse_holder(holder) for holder in fields.objects("holders", MAX_PARTICIPANTS)),
-        )
-
-        named_steps = (assignment.free, *(holder.steps for holder in assignment.holders))
-        if any(steps - assignment.wanted for steps in named_steps):
-            raise InvalidField("it names steps that the job doesn't have")
-        return assignment
+        # The next assignment is a changed copy of this one.
+        return replace(convert(stored, Assignment, run=run), format=NEWEST_FORMAT)
 
     return parse_or_reject(parse)
-
-
-def _parse_holder(fields: Fields) -> Holder:
-    """Parse a process's entry in an assignment, or raise :class:`InvalidField`.
-
-    Newer fields have defaults, because the last assignment before an upgrade may lack them.
-    """
-    return Holder(
-        node=fields.text("node", longest=64),
-        incarnation=fields.text("incarnation", HEX),
-        steps=parse_steps(fields, "steps"),
-        untrained=fields.count("untrained"),
-        step_seconds=min(max(fields.number("step_seconds"), 0.0), MAX_SECONDS),
-        since=fields.optional_count("since") if "since" in fields else 0,
-        prefetched=fields.count("prefetched") if "prefetched" in fields else 0,
-        is_late="is_late" in fields and fields.flag("is_late"),
-        sent=parse_steps(fields, "sent") if "sent" in fields else NO_STEPS,
-        slow_speed=fields.count("slow_speed") if "slow_speed" in fields else 0,
-        transfer_seconds=max(fields.number("transfer_seconds"), 0.0) if "transfer_seconds" in fields else 0.0,
-    )
 
 
 async def find_newer_assignment(mailbox: Mailbox, run: str, count: int) -> tuple[int, Assignment | None]:

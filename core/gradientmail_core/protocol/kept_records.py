@@ -9,20 +9,20 @@ that keeps a version and one that wants to delete it create the same key, and th
 """
 
 from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta
 
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.keys import JOB, MAX_ROUND
 from gradientmail_core.protocol.numbered_records import find_newer_record
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.protocol.strict_json import (
-    HEX,
-    MAX_COUNT,
-    Fields,
-    InvalidField,
+    Count,
+    Hex,
     Rejected,
     canonical_json,
-    parse_object,
-    parse_or_reject,
+    decode,
 )
 
 KEPT = f"{JOB}kept/"
@@ -47,11 +47,11 @@ class KeptModel:
         is_saved: True if it is kept for the script's save interval, and False if it is held for an evaluation.
     """
 
-    id: int
-    step: int
-    merged: int
-    versions: tuple[int, ...]
-    starts: tuple[int, ...]
+    id: Count
+    step: Count
+    merged: Count
+    versions: tuple[Count, ...]
+    starts: tuple[Count, ...]
     is_saved: bool
 
 
@@ -66,12 +66,12 @@ class KeptList:
         scored_step: The step of the last evaluation that ``best`` takes into account.
     """
 
-    run: str
-    nonce: str
-    floors: tuple[int, ...]
-    models: tuple[KeptModel, ...] = ()
-    best: tuple[int, ...] = ()
-    scored_step: int = 0
+    run: Hex
+    nonce: Hex
+    floors: tuple[Count, ...]
+    models: Annotated[tuple[KeptModel, ...], Meta(max_length=MAX_KEPT_MODELS)] = ()
+    best: Annotated[tuple[Count, ...], Meta(max_length=MAX_KEPT_MODELS)] = ()
+    scored_step: Count = 0
 
     def encode(self) -> bytes:
         """Return the list as canonical JSON."""
@@ -119,42 +119,13 @@ def parse_kept_list(body: bytes, run: str, fragments: int) -> KeptList | Rejecte
     Args:
         fragments: How many fragments the model has.
     """
-
-    def parse_versions(fields: Fields, name: str) -> tuple[int, ...]:
-        versions = _parse_counts(fields, name, MAX_ROUND // fragments)
-        if len(versions) != fragments:
-            raise InvalidField(f"{name} must have one entry for each fragment")
-        return versions
-
-    def parse_model(fields: Fields) -> KeptModel:
-        id, step, merged = map(fields.count, ("id", "step", "merged"))
-        versions = parse_versions(fields, "versions")
-        starts = parse_versions(fields, "starts")
-        return KeptModel(id, step, merged, versions, starts, fields.flag("is_saved"))
-
-    def parse() -> KeptList:
-        fields = parse_object(body, MAX_KEPT_BYTES)
-        if fields.text("run", HEX) != run:
-            raise InvalidField("it belongs to another run")
-        return KeptList(
-            run=run,
-            nonce=fields.text("nonce", HEX),
-            floors=parse_versions(fields, "floors"),
-            models=tuple(map(parse_model, fields.objects("models", MAX_KEPT_MODELS))),
-            best=_parse_counts(fields, "best", MAX_COUNT),
-            scored_step=fields.count("scored_step"),
-        )
-
-    return parse_or_reject(parse)
-
-
-def _parse_counts(fields: Fields, name: str, limit: int) -> tuple[int, ...]:
-    """Parse the field ``name`` as a list of integers from 0 to ``limit - 1``, or raise :class:`InvalidField`."""
-    items = fields.items(name, MAX_KEPT_MODELS)
-    counts = tuple(item for item in items if type(item) is int and 0 <= item < limit)
-    if len(counts) != len(items):
-        raise InvalidField(f"{name} is not a list of integers below {limit}")
-    return counts
+    kept = decode(body, KeptList, MAX_KEPT_BYTES, run=run)
+    if isinstance(kept, Rejected):
+        return kept
+    for versions in (kept.floors, *(model.versions for model in kept.models), *(model.starts for model in kept.models)):
+        if len(versions) != fragments or max(versions) >= MAX_ROUND // fragments:
+            return Rejected("floors, versions and starts must have one valid version for each fragment")
+    return kept
 
 
 async def find_newer_list(mailbox: Mailbox, manifest: Manifest, count: int) -> tuple[int, KeptList | None]:

@@ -17,12 +17,20 @@ Keys that match no pattern are ignored.
 """
 
 import re
-from dataclasses import asdict, dataclass
-from typing import Literal, TypeAlias, cast
+from dataclasses import dataclass
+from typing import Annotated, Literal, TypeAlias, cast
+
+from msgspec import Meta
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES
-from gradientmail_core.protocol.strict_json import HEX, Rejected, canonical_json, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import (
+    Hex,
+    Name,
+    Rejected,
+    canonical_json,
+    decode,
+)
 
 MAX_UNITS = 10**8
 
@@ -128,27 +136,16 @@ class UnitRecord:
     """
 
     run: str
-    node: str
-    incarnation: str
-    finished: int
-    format: int = FORMAT
+    node: Name
+    incarnation: Hex
+    finished: Annotated[int, Meta(ge=0, le=MAX_UNITS)]
+    format: Literal[1] = FORMAT
 
     def encode(self) -> bytes:
         """Return the record as canonical JSON."""
-        return canonical_json(asdict(self))
+        return canonical_json(self)
 
 
 def parse_unit_record(body: bytes, run: str) -> UnitRecord | Rejected:
     """Parse the record of a block in a shared work queue; reject it if it is invalid or of another run."""
-
-    def parse() -> UnitRecord:
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        fields.count("format", FORMAT)
-        return UnitRecord(
-            run=fields.text("run", re.compile(re.escape(run) + r"\Z")),
-            node=fields.text("node", longest=64),
-            incarnation=fields.text("incarnation", HEX),
-            finished=fields.count("finished", MAX_UNITS),
-        )
-
-    return parse_or_reject(parse)
+    return decode(body, UnitRecord, MAX_RECORD_BYTES, run=run)

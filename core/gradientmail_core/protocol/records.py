@@ -12,33 +12,41 @@ import hashlib
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
-from typing import Literal, TypeAlias, get_args
+from typing import Annotated, Final, Literal, TypeAlias, TypeVar
+
+from msgspec import Meta
 
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.protocol.format_versions import FORMATS, NEWEST_FORMAT, READABLE_SINCE
-from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key
-from gradientmail_core.protocol.step_sets import StepSet, parse_steps
+from gradientmail_core.protocol.keys import MAX_FRAGMENTS, MAX_ROUND, is_blob_key
+from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import (
-    HEX,
     MAX_COUNT,
-    SHA256,
-    Fields,
+    Adjust,
+    Count,
+    Hex,
     InvalidField,
+    Name,
+    Number,
+    Omissible,
     Rejected,
+    Seconds,
+    Sha256,
+    Text,
     canonical_json,
-    parse_object,
+    clamped,
+    convert,
+    decode,
+    load_object,
+    matching,
     parse_or_reject,
+    record_fields,
 )
-from gradientmail_core.protocol.update_checks import Rate, UpdateChecks, parse_checks, parse_rate, parse_skipped
-from gradientmail_core.tensors.schema import ROLES
+from gradientmail_core.protocol.update_checks import Rate, UpdateChecks, limit_skipped
+from gradientmail_core.tensors.schema import Role
 
-FORMAT = 1
-"""The format of a record that has no fields of a later one. The run's own format is in its manifest."""
-
-STEPS_FORMAT = 3
-"""The format of a snapshot or commit that names the steps of a shared job."""
-MEASURES_FORMAT = 5
-"""The format of a commit that also has measures."""
+FORMAT: Final = 1
+"""The constant ``format`` in most records. The run's own format is in its manifest."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20
@@ -48,7 +56,14 @@ MAX_LISTED = 64
 """Most participants, and most refusals, in a round record itself. Longer lists are stored in a payload of their own."""
 
 MAX_DIMENSIONS = 64
-MAX_SECONDS = 1e6
+
+Round: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_ROUND)]
+Steps: TypeAlias = Annotated[int, Meta(ge=0, le=2**31)]
+MeanSteps: TypeAlias = Annotated[Number, clamped(0.0, MAX_COUNT)]
+Shape: TypeAlias = Annotated[tuple[Count, ...], Meta(max_length=MAX_DIMENSIONS)]
+TensorEntry: TypeAlias = tuple[Annotated[str, Meta(max_length=512)], Shape, Role]
+Row: TypeAlias = Annotated[int, Meta(ge=-1, le=MAX_COUNT)]
+Pieces: TypeAlias = Annotated[tuple[tuple[str, Row, Row], ...], Meta(min_length=1)]
 
 SectionName: TypeAlias = Literal["parameters", "change", "copy", "outer_state", "residual", "participants"]
 """The kinds of payloads that a commit can have:
@@ -85,10 +100,16 @@ class Section:
     """
 
     name: SectionName
-    key: str
-    sha256: str
-    codec: str
-    result_sha256: str | None = None
+    key: Text
+    sha256: Sha256
+    codec: Name
+    result_sha256: Sha256 | None = None
+
+    def check(self) -> None:
+        if not is_blob_key(self.key):
+            raise InvalidField("the key of a section is not a payload's key")
+        if (self.result_sha256 is not None) != (self.name == "change"):
+            raise InvalidField("result_sha256 must be given for a change, and for nothing else")
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +122,9 @@ class BasePart:
         codec: ``"BF16"`` if that holds the values exactly, and otherwise ``"F32"``.
     """
 
-    pieces: tuple[int, ...]
-    sha256: str
-    codec: str
+    pieces: Annotated[tuple[int, ...], Meta(max_length=10**6)]
+    sha256: Sha256
+    codec: Annotated[str, matching("F32|BF16")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,13 +138,13 @@ class Participant:
     * ``loss``: its training loss, if known. Nodes don't use it.
     """
 
-    node: str
-    incarnation: str
-    snapshot: str
-    steps: int
-    tokens: int
-    weight: float
-    loss: float | None = None
+    node: Name
+    incarnation: Hex
+    snapshot: Sha256
+    steps: Count
+    tokens: Count
+    weight: Annotated[float, Meta(ge=0, le=1)]
+    loss: Number | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,9 +156,9 @@ class Refusal:
         snapshot: The digest of the snapshot's :class:`SnapshotRecord`.
     """
 
-    node: str
-    incarnation: str
-    snapshot: str
+    node: Name
+    incarnation: Name
+    snapshot: Name
     reason: RefusalReason
 
 
@@ -149,9 +170,9 @@ class BatchShare:
     * ``speed``: the node's smoothed speed in samples per second; 0 if unknown.
     """
 
-    node: str
-    samples: int
-    speed: float
+    node: Name
+    samples: Annotated[int, Meta(ge=1, le=2**31)]
+    speed: Annotated[float, Meta(ge=0, le=1e308)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,13 +188,13 @@ class Estimates:
     * ``slowest_step_seconds``: time of one optimizer step on the slowest node of the last round.
     """
 
-    step_seconds: float = 0.0
-    quorum_seconds: float = 0.0
-    commit_seconds: float = 0.0
-    grace_seconds: float = 0.0
-    delta_norm: float = 0.0
-    lag_steps: float = 0.0
-    slowest_step_seconds: float = 0.0
+    step_seconds: Seconds = 0.0
+    quorum_seconds: Seconds = 0.0
+    commit_seconds: Seconds = 0.0
+    grace_seconds: Seconds = 0.0
+    delta_norm: Annotated[Number, clamped(0.0)] = 0.0
+    lag_steps: MeanSteps = 0.0
+    slowest_step_seconds: Omissible[Seconds] = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +210,7 @@ class Conventions:
         allows_compaction: Whether all readers know a job that ``gc`` has compacted.
     """
 
-    first_digest: str | None = None
+    first_digest: Sha256 | None = None
     has_result_checksums: bool = True
     has_payload_checksums: bool = True
     has_older_seeds: bool = False
@@ -225,23 +246,38 @@ class Manifest:
       get mlx-lm's.
     """
 
-    run: str
-    node: str
-    nonce: str
-    schema: tuple[tuple[str, tuple[int, ...], str], ...]
-    plan: tuple[tuple[tuple[str, int, int], ...], ...]
+    run: Hex
+    node: Name
+    nonce: Hex
+    schema: Annotated[tuple[TensorEntry, ...], Meta(max_length=10**6)]
+    plan: Annotated[tuple[Pieces, ...], Meta(min_length=1, max_length=MAX_FRAGMENTS)]
     algorithm: Mapping[str, object]
     create_guarantee: CreateGuarantee
-    aggregators: tuple[str, ...]
-    frozen_fingerprint: str | None
+    aggregators: tuple[Name, ...]
+    frozen_fingerprint: Sha256 | None
     parameters: tuple[Section, ...]
     list_before_get: bool = False
-    attribute: str | None = None
+    attribute: Text | None = None
     format: int = NEWEST_FORMAT
     base: tuple[tuple[BasePart, ...], ...] = ()
     splits_work: bool = False
-    conventions: Conventions = Conventions()
-    is_mlx_adapter: bool = False
+    conventions: Omissible[Conventions] = Conventions()
+    is_mlx_adapter: Omissible[bool] = False
+
+    def check(self) -> None:
+        if self.format not in FORMATS:
+            raise InvalidField(f"it has format {self.format}, but this version reads formats up to {max(FORMATS)}")
+        if any(start > stop for pieces in self.plan for _, start, stop in pieces):
+            raise InvalidField("a piece of the plan ends before it begins")
+        covered = [sorted(piece for part in parts for piece in part.pieces) for parts in self.base]
+        if covered and covered != [list(range(len(pieces))) for pieces in self.plan]:
+            raise InvalidField("the base doesn't contain each piece of the plan exactly once")
+        if not len(self.plan) == len(self.aggregators) == len(self.parameters):
+            raise InvalidField("plan, aggregators and parameters must have one entry for each fragment")
+        try:
+            canonical_json(self.algorithm)
+        except ValueError:  # a number such as 1e999
+            raise InvalidField("the algorithm has a number that is not finite") from None
 
     def encode(self) -> bytes:
         """Return the manifest as canonical JSON, without the optional fields that it doesn't use."""
@@ -264,9 +300,9 @@ class JobMeasures:
     * ``is_game``: whether a node has reported that its optimizers follow different losses.
     """
 
-    interval: float = 0.0
-    delay: float = 0.0
-    is_game: bool = False
+    interval: MeanSteps = 0.0
+    delay: MeanSteps = 0.0
+    is_game: Omissible[bool] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,30 +344,37 @@ class RoundRecord:
     * ``shares``: how the live nodes divide the global batch; only in rounds of fragment 0 with ``share="speed"``.
     """
 
-    run: str
-    round: int
-    node: str
-    nonce: str
-    prev: str
-    step: int
-    next_step: int
-    newest_step: int
-    aggregator: str
-    sections: tuple[Section, ...]
-    participants: tuple[Participant, ...]
-    refusals: tuple[Refusal, ...]
+    run: Hex
+    round: Round
+    node: Name
+    nonce: Hex
+    prev: Sha256
+    step: Count
+    next_step: Count
+    newest_step: Count
+    aggregator: Name
+    sections: Annotated[tuple[Section, ...], Meta(max_length=8)]
+    participants: Annotated[tuple[Participant, ...], Meta(max_length=MAX_PARTICIPANTS)]
+    refusals: Annotated[tuple[Refusal, ...], Meta(max_length=MAX_PARTICIPANTS)]
     estimates: Estimates
-    cosine: float | None
-    merged_tokens: int
+    cosine: Number | None
+    merged_tokens: Count
     final: bool = False
-    shares: tuple[BatchShare, ...] = ()
-    unlisted_participants: int = 0
-    skipped: int | None = None
-    reached_step: int = 0
-    job_steps: StepSet | None = None
-    format: int = FORMAT
-    measures: JobMeasures | None = None
-    checks: UpdateChecks | None = None
+    shares: Annotated[tuple[BatchShare, ...], Meta(max_length=MAX_PARTICIPANTS)] = ()
+    unlisted_participants: Annotated[int, Meta(ge=0, le=MAX_PARTICIPANTS)] = 0
+    skipped: Count | None = None
+    reached_step: Count = 0
+    job_steps: Omissible[StepSet | None] = None
+    measures: Omissible[JobMeasures | None] = None
+    checks: Omissible[UpdateChecks | None] = None
+
+    def check(self) -> None:
+        if self.next_step <= self.step:
+            raise InvalidField("next_step is not after step")
+        if not any(section.name in ("parameters", "change") for section in self.sections):
+            raise InvalidField("it names no parameters")
+        if self.measures is not None and self.job_steps is None:
+            raise InvalidField("job_steps is missing")
 
     @property
     def mean_loss(self) -> float | None:
@@ -396,28 +439,27 @@ class SnapshotRecord:
     * ``loss``: its average training loss since its last snapshot, if known.
     """
 
-    run: str
-    round: int
-    node: str
-    incarnation: str
-    base: str
-    data: str
-    codec: str
-    steps: int
-    tokens: int
-    local_step: int
-    step_seconds: float
+    run: Hex
+    round: Round
+    node: Name
+    incarnation: Hex
+    base: Sha256
+    data: Sha256
+    codec: Name
+    steps: Steps
+    tokens: Count
+    local_step: Count
+    step_seconds: Seconds
     early: bool = False
     final: bool = False
     preempted: bool = False
-    commits_since_join: int = 0
-    run_step: int = 0
-    lag_steps: int = 0
-    loss: float | None = None
-    job_steps: StepSet | None = None
-    format: int = FORMAT
-    rate: Rate | None = None
-    skipped_steps: StepSet | None = None
+    commits_since_join: Count = 0
+    run_step: Count = 0
+    lag_steps: Count = 0
+    loss: Number | None = None
+    job_steps: Omissible[StepSet | None] = None
+    rate: Omissible[Rate | None] = None
+    skipped_steps: Omissible[Annotated[StepSet | None, Adjust(lambda steps: limit_skipped(steps) or None)]] = None
 
     @property
     def has_stopped_training(self) -> bool:
@@ -440,199 +482,55 @@ class Claim:
         nonce: Random hex that makes this attempt's bytes unique.
     """
 
-    run: str
-    node: str
-    incarnation: str
-    nonce: str
-    format: int = FORMAT
+    run: Hex
+    node: Name
+    incarnation: Hex
+    nonce: Hex
+    format: Literal[1] = FORMAT
 
     def encode(self) -> bytes:
         """Return the claim as canonical JSON."""
         return canonical_json(self)
 
 
-def _check_format(fields: Fields) -> None:
-    """Raise :class:`InvalidField` unless this library can read the record's ``format``."""
-    version = fields.count("format")
-    if version not in FORMATS:
-        raise InvalidField(f"it has format {version}, but this version reads formats up to {max(FORMATS)}")
+@dataclass(frozen=True, slots=True)
+class _CompleteLists:
+    """The payload with all participants and refusals of a round."""
+
+    participants: Annotated[tuple[Participant, ...], Meta(max_length=MAX_PARTICIPANTS)]
+    refusals: Annotated[tuple[Refusal, ...], Meta(max_length=MAX_PARTICIPANTS)]
+
+
+@dataclass(frozen=True, slots=True)
+class _Tag:
+    format: int
+
+
+_Record = TypeVar("_Record", RoundRecord, SnapshotRecord)
+_JOB_FIELDS: Final = ("job_steps", "measures", "checks", "rate", "skipped_steps")
+
+
+def _choose_format(record: RoundRecord | SnapshotRecord) -> int:
+    """Return the ``format`` with which a commit or snapshot is stored: 5 with measures, 3 with only a job's steps."""
+    if isinstance(record, RoundRecord) and record.measures is not None:
+        return 5
+    return FORMAT if record.job_steps is None else 3
 
 
 def _encode_record(record: RoundRecord | SnapshotRecord) -> bytes:
-    """Return a commit or snapshot record as canonical JSON, without the fields of shared jobs that it doesn't use.
-
-    The stored ``format`` is :data:`MEASURES_FORMAT` if the record has measures, :data:`STEPS_FORMAT` if it has only
-    steps of a job, and otherwise the record's own, which is 1.
-    """
-    fields = {name: getattr(record, name) for name in record.__slots__}
-    omitted_if_none = ("checks", "rate", "skipped_steps")
-    fields = {name: value for name, value in fields.items() if value is not None or name not in omitted_if_none}
-
-    if fields.get("measures") is not None:
-        return canonical_json(fields | {"format": MEASURES_FORMAT})
-    fields.pop("measures", None)
-    if record.job_steps is None:
-        del fields["job_steps"]
-        return canonical_json(fields)
-    return canonical_json(fields | {"format": STEPS_FORMAT})
+    """Return a commit or snapshot record as canonical JSON, without the fields of shared jobs that it doesn't use."""
+    used = {
+        name: value for name, value in record_fields(record).items() if value is not None or name not in _JOB_FIELDS
+    }
+    return canonical_json(used | {"format": _choose_format(record)})
 
 
-def _parse_job_steps(fields: Fields) -> StepSet | None:
-    """Parse the ``job_steps`` of a commit or snapshot record; return None if its format has no such field."""
-    return parse_steps(fields, "job_steps") if fields.count("format") in (STEPS_FORMAT, MEASURES_FORMAT) else None
-
-
-def _parse_measures(fields: Fields) -> JobMeasures:
-    """Parse a commit's :class:`JobMeasures`, and clamp each number to its valid range."""
-    interval, delay = (min(max(fields.number(name), 0.0), MAX_COUNT) for name in ("interval", "delay"))
-    return JobMeasures(interval, delay, "is_game" in fields and fields.flag("is_game"))
-
-
-def _check_run(fields: Fields, run: str) -> None:
-    """Raise :class:`InvalidField` unless the record belongs to the run with this id."""
-    if fields.text("run", HEX) != run:
-        raise InvalidField("it belongs to another run")
-
-
-def _parse_section(fields: Fields) -> Section:
-    """Parse a record's reference to a payload; raise :class:`InvalidField` if any of its fields is invalid."""
-    name = fields.text("name")
-    if name not in get_args(SectionName):
-        raise InvalidField(f"unknown section {name[:20]!r}")
-    key = fields.text("key")
-    if not is_blob_key(key):
-        raise InvalidField("the key of a section is not a payload's key")
-    result_sha256 = fields.optional_text("result_sha256", SHA256)
-    if (result_sha256 is not None) != (name == "change"):
-        raise InvalidField("result_sha256 must be given for a change, and for nothing else")
-    sha256 = fields.text("sha256", SHA256)
-    codec = fields.text("codec", longest=64)
-    return Section(name, key, sha256, codec, result_sha256)  # type: ignore[arg-type]  # the name was checked above
-
-
-def _parse_sections(fields: Fields, name: str, max_count: int) -> tuple[Section, ...]:
-    """Parse the field ``name`` as a list of at most ``max_count`` references to payloads."""
-    return tuple(_parse_section(section) for section in fields.objects(name, max_count))
-
-
-def _parse_participant(fields: Fields) -> Participant:
-    """Parse a commit's entry for a merged snapshot; raise :class:`InvalidField` if it is invalid."""
-    weight = fields.number("weight")
-    if not 0 <= weight <= 1:
-        raise InvalidField("a weight is not between 0 and 1")
-    return Participant(
-        node=fields.text("node", longest=64),
-        incarnation=fields.text("incarnation", HEX),
-        snapshot=fields.text("snapshot", SHA256),
-        steps=fields.count("steps"),
-        tokens=fields.count("tokens"),
-        weight=weight,
-        loss=fields.optional_number("loss"),
-    )
-
-
-def _parse_share(fields: Fields) -> BatchShare:
-    """Parse a node's share of the global batch; raise :class:`InvalidField` if it is invalid or empty."""
-    samples = fields.count("samples", 2**31)
-    speed = fields.number("speed")
-    if samples < 1 or speed < 0:
-        raise InvalidField("a batch share needs at least one sample and a speed that is not negative")
-    return BatchShare(fields.text("node", longest=64), samples, speed)
-
-
-def _parse_refusal(fields: Fields) -> Refusal:
-    """Parse a commit's entry for a refused snapshot; raise :class:`InvalidField` if it is invalid."""
-    reason = fields.text("reason")
-    if reason not in get_args(RefusalReason):
-        raise InvalidField(f"unknown refusal reason {reason[:20]!r}")
-    return Refusal(
-        node=fields.text("node", longest=64),
-        incarnation=fields.text("incarnation", longest=64),
-        snapshot=fields.text("snapshot", longest=64),
-        reason=reason,  # type: ignore[arg-type]  # checked against the known reasons above
-    )
-
-
-def _parse_estimates(fields: Fields) -> Estimates:
-    """Parse a commit's moving averages, and clamp each of them to its valid range."""
-    return Estimates(
-        step_seconds=_parse_seconds(fields, "step_seconds"),
-        quorum_seconds=_parse_seconds(fields, "quorum_seconds"),
-        commit_seconds=_parse_seconds(fields, "commit_seconds"),
-        grace_seconds=_parse_seconds(fields, "grace_seconds"),
-        delta_norm=max(fields.number("delta_norm"), 0.0),
-        lag_steps=min(max(fields.number("lag_steps"), 0.0), MAX_COUNT),
-        # Records of earlier versions of the library lack it.
-        slowest_step_seconds=_parse_seconds(fields, "slowest_step_seconds")
-        if "slowest_step_seconds" in fields
-        else 0.0,
-    )
-
-
-def _parse_seconds(fields: Fields, name: str) -> float:
-    """Parse the field ``name`` as a duration, clamped to the range from 0 to :data:`MAX_SECONDS`."""
-    # Bounded, so that no sum or product of a few durations becomes infinite.
-    return min(max(fields.number(name), 0.0), MAX_SECONDS)
-
-
-def _parse_tensor(item: object) -> tuple[str, tuple[int, ...], str]:
-    """Parse an entry of the manifest's schema as ``(name, shape, role)``, or raise :class:`InvalidField`."""
-    match item:
-        case [str() as name, [*shape], str() as role] if len(name) <= 512 and role in ROLES:
-            sizes = tuple(size for size in shape if type(size) is int and 0 <= size <= MAX_COUNT)
-            if len(sizes) == len(shape) <= MAX_DIMENSIONS:
-                return name, sizes, role
-    raise InvalidField("a tensor is not [name, shape, role]")
-
-
-def _parse_aggregator(item: object) -> str:
-    """Return a node name from the manifest; raise :class:`InvalidField` unless it is a short enough string."""
-    if not isinstance(item, str) or len(item) > 64:
-        raise InvalidField("an aggregator is not a node id")
-    return item
-
-
-def _parse_piece(item: object) -> tuple[str, int, int]:
-    """Parse a fragment's piece as ``(tensor name, first row, end row)``, or raise :class:`InvalidField`."""
-    match item:
-        case [str() as name, int() as start, int() as stop] if -1 <= start <= stop <= MAX_COUNT:
-            return name, start, stop
-    raise InvalidField("a piece of the plan is not [tensor, first row, last row]")
-
-
-def _parse_pieces(item: object) -> tuple[tuple[str, int, int], ...]:
-    """Parse one fragment of the manifest's plan: a non-empty list of ``(tensor name, first row, end row)``."""
-    if not isinstance(item, list) or not item:
-        raise InvalidField("a fragment of the plan is not a list of pieces")
-    return tuple(_parse_piece(piece) for piece in item)
-
-
-def _parse_base_parts(item: object) -> tuple[BasePart, ...]:
-    """Parse the manifest's list of the parts in which one fragment's initial parameters are uploaded."""
-    if not isinstance(item, list):
-        raise InvalidField("a fragment of the base is not a list of parts")
-    return tuple(_parse_base_part(Fields(part, "a part of the base")) for part in item)
-
-
-def _parse_base_part(fields: Fields) -> BasePart:
-    """Parse the manifest's entry for one part of the initial parameters, or raise :class:`InvalidField`."""
-    items = fields.items("pieces", 10**6)
-    codec = fields.text("codec")
-    pieces = tuple(piece for piece in items if type(piece) is int)
-    if len(pieces) != len(items) or codec not in ("F32", "BF16"):
-        raise InvalidField("a part of the base has invalid pieces or an unknown codec")
-    return BasePart(pieces, fields.text("sha256", SHA256), codec)
-
-
-def _parse_conventions(fields: Fields) -> Conventions:
-    return Conventions(
-        first_digest=fields.optional_text("first_digest", SHA256),
-        has_result_checksums=fields.flag("has_result_checksums"),
-        has_payload_checksums=fields.flag("has_payload_checksums"),
-        has_older_seeds=fields.flag("has_older_seeds"),
-        has_pulse=fields.flag("has_pulse"),
-        allows_compaction=fields.flag("allows_compaction"),
-    )
+def _read_record(body: bytes | str, kind: type[_Record], **expected: object) -> _Record:
+    """Parse what :func:`_encode_record` returned, or raise :class:`InvalidField`."""
+    stored = load_object(body, MAX_RECORD_BYTES)
+    record = convert(stored, kind, **expected)
+    convert(stored, _Tag, format=_choose_format(record))
+    return record
 
 
 def parse_manifest(body: bytes) -> Manifest | Rejected:
@@ -640,42 +538,7 @@ def parse_manifest(body: bytes) -> Manifest | Rejected:
 
     This doesn't check that the fragments fit the model's tensors; ``manifest_layouts`` does.
     """
-
-    def parse() -> Manifest:
-        fields = parse_object(body, MAX_MANIFEST_BYTES)
-        _check_format(fields)
-        guarantee = fields.text("create_guarantee")
-        if guarantee not in get_args(CreateGuarantee):
-            raise InvalidField(f"unknown create guarantee {guarantee[:20]!r}")
-
-        manifest = Manifest(
-            run=fields.text("run", HEX),
-            node=fields.text("node", longest=64),
-            nonce=fields.text("nonce", HEX),
-            schema=tuple(_parse_tensor(item) for item in fields.items("schema", 10**6)),
-            plan=tuple(_parse_pieces(item) for item in fields.items("plan", 1000)),
-            algorithm=fields.mapping("algorithm"),
-            create_guarantee=guarantee,  # type: ignore[arg-type]  # one of the values checked above
-            aggregators=tuple(_parse_aggregator(item) for item in fields.items("aggregators", 1000)),
-            frozen_fingerprint=fields.optional_text("frozen_fingerprint", SHA256),
-            parameters=_parse_sections(fields, "parameters", 1000),
-            list_before_get=fields.flag("list_before_get"),
-            attribute=fields.optional_text("attribute"),
-            format=fields.count("format"),
-            base=tuple(map(_parse_base_parts, fields.items("base", 1000))),
-            splits_work=fields.flag("splits_work"),
-            conventions=_parse_conventions(fields.object("conventions")) if "conventions" in fields else Conventions(),
-            is_mlx_adapter="is_mlx_adapter" in fields and fields.flag("is_mlx_adapter"),
-        )
-
-        covered = [sorted(piece for part in parts for piece in part.pieces) for parts in manifest.base]
-        if covered and covered != [list(range(len(pieces))) for pieces in manifest.plan]:
-            raise InvalidField("the base doesn't contain each piece of the plan exactly once")
-        if not len(manifest.plan) == len(manifest.aggregators) == len(manifest.parameters) > 0:
-            raise InvalidField("plan, aggregators and parameters must have one entry for each fragment")
-        return manifest
-
-    return parse_or_reject(parse)
+    return decode(body, Manifest, MAX_MANIFEST_BYTES)
 
 
 def parse_round(body: bytes, run: str, round: int) -> RoundRecord | Rejected:
@@ -686,46 +549,7 @@ def parse_round(body: bytes, run: str, round: int) -> RoundRecord | Rejected:
 @lru_cache(maxsize=32)  # several nodes in one process, such as simulated ones, read the same bytes
 def _parse_round(body: bytes, run: str, round: int) -> RoundRecord | Rejected:
     """Parse and check the commit record of a round, or return why it is invalid. The results are cached."""
-
-    def parse() -> RoundRecord:
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        _check_format(fields)
-        _check_run(fields, run)
-        record = RoundRecord(
-            run=run,
-            round=fields.count("round", MAX_ROUND),
-            node=fields.text("node", longest=64),
-            nonce=fields.text("nonce", HEX),
-            prev=fields.text("prev", SHA256),
-            step=fields.count("step"),
-            next_step=fields.count("next_step"),
-            newest_step=fields.count("newest_step"),
-            aggregator=fields.text("aggregator", longest=64),
-            sections=_parse_sections(fields, "sections", 8),
-            participants=tuple(_parse_participant(item) for item in fields.objects("participants", MAX_PARTICIPANTS)),
-            refusals=tuple(_parse_refusal(item) for item in fields.objects("refusals", MAX_PARTICIPANTS)),
-            estimates=_parse_estimates(fields.object("estimates")),
-            cosine=fields.optional_number("cosine"),
-            merged_tokens=fields.count("merged_tokens"),
-            final=fields.flag("final"),
-            shares=tuple(_parse_share(item) for item in fields.objects("shares", MAX_PARTICIPANTS)),
-            unlisted_participants=fields.count("unlisted_participants", MAX_PARTICIPANTS),
-            skipped=fields.optional_count("skipped"),
-            reached_step=fields.count("reached_step"),
-            checks=parse_checks(fields),
-            job_steps=_parse_job_steps(fields),
-            measures=_parse_measures(fields.object("measures")) if fields.count("format") == MEASURES_FORMAT else None,
-        )
-
-        if record.round != round:
-            raise InvalidField(f"it is the record of round {record.round}")
-        if record.next_step <= record.step:
-            raise InvalidField("next_step is not after step")
-        if not any(section.name in ("parameters", "change") for section in record.sections):
-            raise InvalidField("it names no parameters")
-        return record
-
-    return parse_or_reject(parse)
+    return parse_or_reject(lambda: _read_record(body, RoundRecord, run=run, round=round))
 
 
 def has_too_many_listed(record: RoundRecord) -> bool:
@@ -738,7 +562,7 @@ def has_too_many_listed(record: RoundRecord) -> bool:
 
 def encode_participants(record: RoundRecord) -> bytes:
     """Return all participants and refusals of a commit record as JSON, for storing them in a separate object."""
-    return canonical_json({"participants": record.participants, "refusals": record.refusals})
+    return canonical_json(_CompleteLists(record.participants, record.refusals))
 
 
 def shorten_record(record: RoundRecord, complete_lists: Section) -> RoundRecord:
@@ -766,64 +590,26 @@ def restore_participants(record: RoundRecord, body: bytes) -> RoundRecord | Reje
     lists = _parse_participants(bytes(body), section.sha256 if section is not None else "")
     if isinstance(lists, Rejected):
         return lists
-    participants, refusals = lists
-    full = replace(record, participants=participants, refusals=refusals, unlisted_participants=0)
+    full = replace(record, participants=lists.participants, refusals=lists.refusals, unlisted_participants=0)
     if full.participant_count != record.participant_count:
         return Rejected("its number of participants differs from the record's")
     return full
 
 
 @lru_cache(maxsize=16)  # as above; the lists of a thousand nodes take half a megabyte
-def _parse_participants(body: bytes, sha256: str) -> tuple[tuple[Participant, ...], tuple[Refusal, ...]] | Rejected:
+def _parse_participants(body: bytes, sha256: str) -> _CompleteLists | Rejected:
     """Parse the object with a round's complete participants and refusals, if its digest is ``sha256``.
 
     Returns both lists, or why the object is invalid. The results are cached.
     """
-
-    def parse() -> tuple[tuple[Participant, ...], tuple[Refusal, ...]]:
-        if digest(body) != sha256:
-            raise InvalidField("its digest differs from the one in the record")
-        fields = parse_object(body, MAX_PARTICIPANTS_BYTES)
-        return (
-            tuple(_parse_participant(item) for item in fields.objects("participants", MAX_PARTICIPANTS)),
-            tuple(_parse_refusal(item) for item in fields.objects("refusals", MAX_PARTICIPANTS)),
-        )
-
-    return parse_or_reject(parse)
+    if digest(body) != sha256:
+        return Rejected("its digest differs from the one in the record")
+    return decode(body, _CompleteLists, MAX_PARTICIPANTS_BYTES)
 
 
 def parse_snapshot(text: str, run: str) -> SnapshotRecord | Rejected:
     """Parse the record in the metadata of a snapshot (a node's update); reject it if invalid or of another run."""
-
-    def parse() -> SnapshotRecord:
-        fields = parse_object(text, MAX_RECORD_BYTES)
-        _check_format(fields)
-        _check_run(fields, run)
-        return SnapshotRecord(
-            run=run,
-            round=fields.count("round", MAX_ROUND),
-            node=fields.text("node", longest=64),
-            incarnation=fields.text("incarnation", HEX),
-            base=fields.text("base", SHA256),
-            data=fields.text("data", SHA256),
-            codec=fields.text("codec", longest=64),
-            steps=fields.count("steps", 2**31),
-            tokens=fields.count("tokens"),
-            local_step=fields.count("local_step"),
-            step_seconds=_parse_seconds(fields, "step_seconds"),
-            early=fields.flag("early"),
-            final=fields.flag("final"),
-            preempted=fields.flag("preempted"),
-            commits_since_join=fields.count("commits_since_join"),
-            rate=parse_rate(fields),
-            skipped_steps=parse_skipped(fields) or None,
-            run_step=fields.count("run_step"),
-            lag_steps=fields.count("lag_steps"),
-            loss=fields.optional_number("loss"),
-            job_steps=_parse_job_steps(fields),
-        )
-
-    return parse_or_reject(parse)
+    return parse_or_reject(lambda: _read_record(text, SnapshotRecord, run=run))
 
 
 def parse_claim(body: bytes, run: str | None) -> Claim | Rejected:
@@ -832,17 +618,6 @@ def parse_claim(body: bytes, run: str | None) -> Claim | Rejected:
     Args:
         run: The id of the run that the claim must belong to; None accepts any run.
     """
-
-    def parse() -> Claim:
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        _check_format(fields)
-        if run is not None:
-            _check_run(fields, run)
-        return Claim(
-            run=fields.text("run", HEX),
-            node=fields.text("node", longest=64),
-            incarnation=fields.text("incarnation", HEX),
-            nonce=fields.text("nonce", HEX),
-        )
-
-    return parse_or_reject(parse)
+    if run is None:
+        return decode(body, Claim, MAX_RECORD_BYTES)
+    return decode(body, Claim, MAX_RECORD_BYTES, run=run)

@@ -2,8 +2,14 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import Annotated
 
-from gradientmail_core.protocol.strict_json import MAX_COUNT, Fields, InvalidField
+from msgspec import Meta
+
+from gradientmail_core.protocol.strict_json import (
+    Count,
+    InvalidField,
+)
 
 MAX_RANGES = 20_000
 """A record can hold this many ranges, even if they have the largest numbers."""
@@ -17,7 +23,14 @@ class StepSet:
         ranges: Pairs ``(start, stop)``, where ``stop`` is exclusive. They are sorted, and neither empty nor adjacent.
     """
 
-    ranges: tuple[tuple[int, int], ...] = ()
+    ranges: Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=MAX_RANGES)] = ()
+
+    def check(self) -> None:
+        last_stop = -1
+        for start, stop in self.ranges:
+            if not last_stop < start < stop:
+                raise InvalidField("the ranges of steps don't ascend")
+            last_stop = stop
 
     @classmethod
     def between(cls, start: int, stop: int) -> "StepSet":
@@ -87,17 +100,3 @@ class StepSet:
 
 
 NO_STEPS = StepSet()
-
-
-def parse_steps(fields: Fields, name: str) -> StepSet:
-    """Parse a record's field ``name`` as a set of steps; raise :class:`InvalidField` unless its ranges ascend."""
-    ranges = []
-    last_stop = -1
-    for item in fields.object(name).items("ranges", MAX_RANGES):
-        match item:
-            case [start, stop] if type(start) is int and type(stop) is int and last_stop < start < stop <= MAX_COUNT:
-                ranges.append((start, stop))
-                last_stop = stop
-            case _:
-                raise InvalidField(f"{name} is not a list of ascending ranges")
-    return StepSet(tuple(ranges))

@@ -13,14 +13,24 @@ Written with a plain put::
 """
 
 import json
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Annotated, Final, TypeAlias
+
+from msgspec import Meta
 
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
-from gradientmail_core.protocol.strict_json import HEX, Fields, Rejected, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import (
+    Count,
+    Hex,
+    Number,
+    Omissible,
+    Rejected,
+    Text,
+    decode,
+    matching,
+)
 
 REPLACED: Final = f"{JOB}replaced"
 STOPPED: Final = f"{JOB}stopped"
@@ -29,8 +39,8 @@ MAX_STAGE: Final = 900_000
 MAX_WEIGHTS: Final = 64
 MAX_TENSORS: Final = 48
 """Enough to meet one of the few kinds of layers into which an adapter was merged."""
-_TAG: Final = re.compile(r"([0-9a-f]{8})?\Z")
-_SEEDS: Final = re.compile(r"([0-9a-f]{16})?\Z")
+
+SampledValues: TypeAlias = Annotated[tuple[Number, ...], Meta(max_length=MAX_WEIGHTS)]
 
 ANY: Final = "*"
 """Stands for a hyperparameter with a path, the date or the host's name. It equals every other value."""
@@ -80,10 +90,10 @@ class Command:
 
     options: Mapping[str, str] = field(default_factory=dict)
     code: Mapping[str, str] = field(default_factory=dict)
-    batch: str = "1"
-    paths: Mapping[str, Content] = field(default_factory=dict)
-    addresses: Mapping[str, str] = field(default_factory=dict)
-    configurations: Mapping[str, str] = field(default_factory=dict)
+    batch: Text = "1"
+    paths: Omissible[Mapping[str, Content]] = field(default_factory=dict)
+    addresses: Omissible[Mapping[str, str]] = field(default_factory=dict)
+    configurations: Omissible[Mapping[str, str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +107,9 @@ class Weights:
         adapter: Sums of values from the half of a LoRA adapter that begins as zeros. Empty without such an adapter.
     """
 
-    tensors: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
-    origin: str = ""
-    adapter: tuple[float, ...] = ()
+    tensors: Mapping[str, SampledValues] = field(default_factory=dict)
+    origin: Text = ""
+    adapter: Omissible[SampledValues] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,8 +123,8 @@ class Data:
     """
 
     fields: Mapping[str, str] = field(default_factory=dict)
-    prompt: str = ""
-    openings: str = ""
+    prompt: Text = ""
+    openings: Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +138,8 @@ class Evidence:
 
     command: Command = Command()
     weights: Weights = Weights()
-    data: Data | None = None
-    machine: str = ""
+    data: Omissible[Data | None] = None
+    machine: Text = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +161,11 @@ class Identity:
     settings: Mapping[str, str] = field(default_factory=dict)
     details: Mapping[str, str] = field(default_factory=dict)
     circumstances: Mapping[str, str] = field(default_factory=dict)
-    command: str = ""
-    processes: int = 1
-    step: int = 0
+    command: Text = ""
+    processes: Count = 1
+    step: Count = 0
     is_resumed: bool = False
-    evidence: Evidence | None = None
+    evidence: Omissible[Evidence | None] = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,9 +181,9 @@ class Beginning:
             JSON.
     """
 
-    stage: int = 0
-    tag: str = ""
-    step: int = 0
+    stage: Annotated[int, Meta(ge=0, le=MAX_STAGE)] = 0
+    tag: Annotated[str, matching("([0-9a-f]{8})?")] = ""
+    step: Count = 0
     is_resumed: bool = False
     decisions: str = ""
 
@@ -189,10 +199,10 @@ class Start:
         seeds: The id of the random numbers that were drawn for it. Empty outside of the project's own mailbox.
     """
 
-    time: float
-    command: str = ""
-    digest: str = ""
-    seeds: str = ""
+    time: Number
+    command: Text = ""
+    digest: Text = ""
+    seeds: Annotated[str, matching("([0-9a-f]{16})?")] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,13 +217,13 @@ class TrainingRecord:
         instead_of: The id of an unfinished training that differs, if the user was told how to continue that instead.
     """
 
-    training: str
-    after: str | None
+    training: Hex
+    after: Hex | None
     identity: Identity
     beginning: Beginning
-    start: Start | None = None
-    is_removed: bool = False
-    instead_of: str | None = None
+    start: Omissible[Start | None] = None
+    is_removed: Omissible[bool] = False
+    instead_of: Omissible[Hex | None] = None
 
     @property
     def seeds(self) -> str:
@@ -237,78 +247,7 @@ def best_key(stage: int, file: int, part: int) -> str:
 
 def parse_training(body: bytes | str) -> TrainingRecord | Rejected:
     """Parse an entry of a mailbox's list of trainings, or return why it is invalid."""
-
-    def parse() -> TrainingRecord:
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        identity_fields = fields.object("identity")
-        beginning_fields = fields.object("beginning")
-        identity = Identity(
-            settings=_parse_texts(identity_fields, "settings"),
-            details=_parse_texts(identity_fields, "details"),
-            circumstances=_parse_texts(identity_fields, "circumstances"),
-            command=identity_fields.text("command"),
-            processes=identity_fields.count("processes"),
-            step=identity_fields.count("step"),
-            is_resumed=identity_fields.flag("is_resumed"),
-            evidence=_parse_evidence(identity_fields) if fields.mapping("identity").get("evidence") else None,
-        )
-        beginning = Beginning(
-            stage=beginning_fields.count("stage", MAX_STAGE),
-            tag=beginning_fields.text("tag", _TAG),
-            decisions=beginning_fields.text("decisions", longest=MAX_RECORD_BYTES),
-            step=beginning_fields.count("step"),
-            is_resumed=beginning_fields.flag("is_resumed"),
-        )
-        after = fields.optional_text("after", HEX)
-        start = _parse_start(fields.object("start")) if fields.has_value("start") else None
-        is_removed = "is_removed" in fields and fields.flag("is_removed")
-        instead_of = fields.text("instead_of", HEX) if fields.has_value("instead_of") else None
-        return TrainingRecord(fields.text("training", HEX), after, identity, beginning, start, is_removed, instead_of)
-
-    return parse_or_reject(parse)
-
-
-def _parse_start(fields: Fields) -> Start:
-    """Parse the field ``start`` of a training."""
-    return Start(fields.number("time"), fields.text("command"), fields.text("digest"), fields.text("seeds", _SEEDS))
-
-
-def _parse_evidence(identity: Fields) -> Evidence:
-    """Parse the field ``evidence`` of a training's identity: its command, initial weights, data and machine."""
-    fields = identity.object("evidence")
-    command = _parse_command(fields.object("command"))
-
-    weight_fields = fields.object("weights")
-    tensors = {name: _parse_weights(weight_fields.object("tensors"), name) for name in weight_fields.mapping("tensors")}
-    adapter = _parse_weights(weight_fields, "adapter") if "adapter" in weight_fields else ()
-    weights = Weights(tensors, weight_fields.text("origin"), adapter)
-
-    data = None
-    if identity.mapping("evidence").get("data") is not None:
-        data_fields = fields.object("data")
-        data = Data(_parse_texts(data_fields, "fields"), data_fields.text("prompt"), data_fields.text("openings"))
-    return Evidence(command, weights, data, fields.text("machine"))
-
-
-def _parse_command(fields: Fields) -> Command:
-    """Parse the command in a training's evidence."""
-    paths = {}
-    for label in fields.mapping("paths") if "paths" in fields else ():  # format 11 has none
-        content = fields.object("paths").object(label)
-        files, written = (content.text(name, longest=MAX_RECORD_BYTES) for name in ("files", "written"))
-        paths[label] = Content(files, written, content.flag("is_output"))
-    texts = ("options", "code", *(name for name in ("addresses", "configurations") if name in fields))  # format 13
-    return Command(batch=fields.text("batch"), paths=paths, **{name: _parse_texts(fields, name) for name in texts})
-
-
-def _parse_weights(fields: Fields, name: str) -> tuple[float, ...]:
-    """Parse the field ``name`` as a list of at most :data:`MAX_WEIGHTS` finite numbers."""
-    return tuple(Fields({"weight": item}).number("weight") for item in fields.items(name, MAX_WEIGHTS))
-
-
-def _parse_texts(fields: Fields, name: str) -> dict[str, str]:
-    """Parse the field ``name`` as a JSON object whose values are all strings."""
-    return {key: fields.object(name).text(key, longest=MAX_RECORD_BYTES) for key in fields.mapping(name)}
+    return decode(body, TrainingRecord, MAX_RECORD_BYTES)
 
 
 def parse_decisions(beginning: Beginning) -> Mapping[str, object]:

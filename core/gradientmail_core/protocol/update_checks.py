@@ -1,12 +1,13 @@
 """The records with which a shared job finds faulty machines: the sizes of recent updates, and the refused ones."""
 
-import itertools
 import math
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final, TypeAlias
 
-from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
-from gradientmail_core.protocol.strict_json import Fields
+from msgspec import Meta
+
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.protocol.strict_json import Adjust, Count, Name, Number, Omissible, clamped
 
 MAX_SIZES: Final = 8
 MAX_SUSPECTS: Final = 16
@@ -22,6 +23,16 @@ MAX_STEP_RANGES: Final = 64  # keeps the record small
 LARGEST: Final = 1e60
 """Stored numbers are cut to this, so that their products stay finite."""
 
+Amount: TypeAlias = Annotated[Number, clamped(0.0, LARGEST)]
+
+
+def limit_skipped(steps: StepSet) -> StepSet:
+    """Return the steps that count, of those that a record names as skipped because they give NaN.
+
+    These are more than :data:`MAX_SKIPPED`, because nodes that skip at the same time may exceed their limit.
+    """
+    return steps.first(MAX_STEP_RANGES)
+
 
 @dataclass(frozen=True, slots=True)
 class Rate:
@@ -32,9 +43,9 @@ class Rate:
         is_game: True if the node's optimizers follow different losses, as those of a GAN do.
     """
 
-    value: float
+    value: Amount
     is_adaptive: bool
-    is_game: bool = False
+    is_game: Omissible[bool] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +58,10 @@ class UpdateSize:
         rate: The learning rate of these steps; None if it is unknown.
     """
 
-    node: str
-    distance: float
-    steps: int
-    rate: Rate | None = None
+    node: Name
+    distance: Amount
+    steps: Annotated[Count, clamped(1)]
+    rate: Omissible[Rate | None] = None
 
     @property
     def pace(self) -> float:
@@ -77,8 +88,8 @@ class Suspect:
 
     size: UpdateSize
     steps: StepSet = NO_STEPS
-    refusals: int = 1
-    merges: int = 0
+    refusals: Annotated[int, Meta(ge=0, le=MAX_REFUSALS)] = 1
+    merges: Count = 0
     is_faulty: bool = False
 
     @property
@@ -96,7 +107,7 @@ class Suspect:
 class Failure:
     """An update that contained NaN or infinity: its node, and those of its steps that must still be trained again."""
 
-    node: str
+    node: Name
     steps: StepSet
 
 
@@ -116,76 +127,15 @@ class UpdateChecks:
         skipped_steps: The steps that have given NaN on two machines.
     """
 
-    recent: tuple[UpdateSize, ...] = ()
-    highest_rate: float = 0.0
-    suspects: tuple[Suspect, ...] = ()
-    unchecked: str | None = None
-    highest_pace: float = 0.0
-    held: UpdateSize | None = None
-    failures: tuple[Failure, ...] = ()
-    skipped_steps: StepSet = NO_STEPS
+    recent: Annotated[tuple[UpdateSize, ...], Meta(max_length=MAX_SIZES)] = ()
+    highest_rate: Amount = 0.0
+    suspects: Annotated[tuple[Suspect, ...], Meta(max_length=MAX_SUSPECTS)] = ()
+    unchecked: Omissible[Name | None] = None
+    highest_pace: Amount = 0.0
+    held: Omissible[UpdateSize | None] = None
+    failures: Omissible[Annotated[tuple[Failure, ...], Meta(max_length=MAX_FAILURES)]] = ()
+    skipped_steps: Omissible[Annotated[StepSet, Adjust(limit_skipped)]] = NO_STEPS
 
     def find_suspect(self, node: str) -> Suspect | None:
         """Return the entry about a node's refused updates; None if the node isn't suspected of a fault."""
         return next((suspect for suspect in self.suspects if suspect.node == node), None)
-
-
-def parse_rate(fields: Fields) -> Rate | None:
-    """Parse the learning rate in a record's field ``rate``; return None if the field is missing or null."""
-    if not fields.has_value("rate"):
-        return None
-    rate = fields.object("rate")
-    return Rate(_parse_amount(rate, "value"), rate.flag("is_adaptive"), "is_game" in rate and rate.flag("is_game"))
-
-
-def parse_checks(fields: Fields) -> UpdateChecks | None:
-    """Parse the history for finding faulty machines in a commit's field ``checks``; None if it has none."""
-    if not fields.has_value("checks"):
-        return None
-    checks = fields.object("checks")
-    failures = checks.objects("failures", MAX_FAILURES) if "failures" in checks else ()
-    return UpdateChecks(
-        recent=tuple(map(_parse_size, checks.objects("recent", MAX_SIZES))),
-        highest_rate=_parse_amount(checks, "highest_rate"),
-        highest_pace=_parse_amount(checks, "highest_pace"),
-        held=_parse_size(checks.object("held")) if checks.has_value("held") else None,
-        suspects=tuple(map(_parse_suspect, checks.objects("suspects", MAX_SUSPECTS))),
-        unchecked=checks.text("unchecked", longest=64) if checks.has_value("unchecked") else None,
-        failures=tuple(
-            Failure(failure.text("node", longest=64), parse_steps(failure, "steps")) for failure in failures
-        ),
-        skipped_steps=parse_skipped(checks),
-    )
-
-
-def parse_skipped(fields: Fields) -> StepSet:
-    """Parse the steps that were skipped because they give NaN, from a record's optional field ``skipped_steps``.
-
-    Only the first :data:`MAX_STEP_RANGES` steps are returned. That is more than :data:`MAX_SKIPPED`, because nodes that
-    skip at the same time may exceed their limit.
-    """
-    steps = parse_steps(fields, "skipped_steps") if "skipped_steps" in fields else NO_STEPS
-    return StepSet.of(itertools.islice(steps, MAX_STEP_RANGES))
-
-
-def _parse_amount(fields: Fields, name: str) -> float:
-    """Parse the field ``name`` as a number, clamped to the range from 0 to :data:`LARGEST`."""
-    return min(max(fields.number(name), 0.0), LARGEST)
-
-
-def _parse_size(fields: Fields) -> UpdateSize:
-    """Parse the stored size of a node's update. It counts as at least one step."""
-    node = fields.text("node", longest=64)
-    steps = max(fields.count("steps"), 1)
-    return UpdateSize(node, _parse_amount(fields, "distance"), steps, parse_rate(fields))
-
-
-def _parse_suspect(fields: Fields) -> Suspect:
-    """Parse a commit's entry for a node whose updates were refused, or raise :class:`InvalidField`."""
-    return Suspect(
-        refusals=fields.count("refusals", MAX_REFUSALS),
-        merges=fields.count("merges"),
-        size=_parse_size(fields.object("size")),
-        steps=parse_steps(fields, "steps"),
-        is_faulty=fields.flag("is_faulty"),
-    )

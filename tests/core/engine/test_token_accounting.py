@@ -18,7 +18,7 @@ from gradientmail_core.engine.token_accounting import (
     totals_to_json,
 )
 from gradientmail_core.protocol.records import Refusal
-from gradientmail_core.protocol.strict_json import Fields, InvalidField
+from gradientmail_core.protocol.strict_json import InvalidField
 from tests.core.engine.parts import make_latest_commit, make_next_record, make_run
 
 PUBLISHED = PendingTokens(in_flight=100, carried=20)
@@ -69,13 +69,13 @@ def test_totals_add_up_and_survive_json() -> None:
     totals = add_to_totals(add_to_totals(TokenTotals(), 100, [("late", 5)]), 50, [("late", 2), ("overlap", 1)])
     assert totals == TokenTotals(150, (("late", 7), ("overlap", 1)))
     assert totals.dropped_tokens == 8
-    assert [parse_totals(Fields(raw)) for raw in totals_to_json([totals])] == [totals]
+    assert [parse_totals(raw) for raw in totals_to_json([totals])] == [totals]
 
 
 @pytest.mark.parametrize("raw", [{}, {"merged": -1, "dropped": {}}, {"merged": 1, "dropped": {"late": "7"}}])
 def test_invalid_totals_are_refused(raw: dict[str, object]) -> None:
     with pytest.raises(InvalidField):
-        parse_totals(Fields(raw))
+        parse_totals(raw)
 
 
 def test_rounds_are_counted_for_all_nodes() -> None:

@@ -36,7 +36,7 @@ INVALID_OBJECTS: dict[str, bytes] = {
     "too large": b" " * (MAX_RECORD_BYTES + 1),
     "another run": replace(ROUND, run=OTHER_RUN).encode(),
     "another round": replace(ROUND, round=8).encode(),
-    "another format": replace(ROUND, format=99).encode(),
+    "another format": ROUND.encode().replace(b'"format":1', b'"format":99'),
 }
 
 

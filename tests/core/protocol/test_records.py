@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -9,11 +10,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.mailbox.base import is_valid_key
-from gradientmail_core.protocol.format_versions import FORMATS
 from gradientmail_core.protocol.records import (
     MAX_MANIFEST_BYTES,
     MAX_RECORD_BYTES,
     Claim,
+    JobMeasures,
     Manifest,
     RoundRecord,
     Section,
@@ -24,6 +25,7 @@ from gradientmail_core.protocol.records import (
     parse_round,
     parse_snapshot,
 )
+from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from tests.core.protocol.records import (
     CLAIM,
@@ -180,7 +182,8 @@ def test_missing_fields_are_rejected(kind: str) -> None:
     raw = json.loads(encoded(EXAMPLES[kind]))
     for name in raw.keys() - {"readable_since"}:  # only versions that can't read the run look at it
         body = json.dumps({key: value for key, value in raw.items() if key != name}).encode()
-        assert PARSERS[kind](body) == Rejected(f"{name} is missing"), name
+        result = PARSERS[kind](body)
+        assert isinstance(result, Rejected) and name in result.reason and "missing" in result.reason, name
 
 
 @pytest.mark.parametrize("kind", ["round", "snapshot", "claim"])
@@ -197,11 +200,18 @@ def test_creation_claim_may_name_any_run() -> None:
 @pytest.mark.parametrize("kind", PARSERS)
 def test_other_formats_are_rejected(kind: str) -> None:
     result = PARSERS[kind](changed(encoded(EXAMPLES[kind]), ("format",), 99))
-    assert result == Rejected(f"it has format 99, but this version reads formats up to {max(FORMATS)}")
+    assert isinstance(result, Rejected) and "format" in result.reason
+
+
+@pytest.mark.parametrize("name", ["job_steps", "measures"])
+def test_commit_needs_the_fields_of_its_format(name: str) -> None:
+    record = replace(ROUND, job_steps=StepSet.between(0, 5), measures=JobMeasures())
+    assert parse_round(record.encode(), RUN, 7) == record
+    assert isinstance(parse_round(changed(record.encode(), (name,), None), RUN, 7), Rejected)
 
 
 def test_record_of_another_round_is_rejected() -> None:
-    assert parse_round(ROUND.encode(), RUN, 8) == Rejected("it is the record of round 7")
+    assert parse_round(ROUND.encode(), RUN, 8) == Rejected("it belongs to another round")
 
 
 @pytest.mark.parametrize(
@@ -209,7 +219,7 @@ def test_record_of_another_round_is_rejected() -> None:
     [
         (("next_step",), 20, "next_step is not after step"),
         (("sections",), [], "it names no parameters"),
-        (("sections", 0, "name"), "momentum", "unknown section 'momentum'"),
+        (("sections", 0, "name"), "momentum", "sections[0].name"),
         (("sections", 0, "key"), "live/deltas/0000000007/a", "the key of a section is not a payload's key"),
         (("sections", 0, "key"), "blobs/../manifest.json", "the key of a section is not a payload's key"),
         (
@@ -217,15 +227,16 @@ def test_record_of_another_round_is_rejected() -> None:
             "blobs/0000000007/a b-" + "2" * 64 + ".safetensors",
             "the key of a section is not a payload's key",
         ),
-        (("participants", 0, "weight"), 1.5, "a weight is not between 0 and 1"),
-        (("participants", 0, "weight"), -0.5, "a weight is not between 0 and 1"),
-        (("refusals", 0, "reason"), "ugly", "unknown refusal reason 'ugly'"),
-        (("estimates",), [], "estimates is not a JSON object"),
-        (("participants",), [0], "participants[0] is not a JSON object"),
+        (("participants", 0, "weight"), 1.5, "participants[0].weight"),
+        (("participants", 0, "weight"), -0.5, "participants[0].weight"),
+        (("refusals", 0, "reason"), "ugly", "refusals[0].reason"),
+        (("estimates",), [], "estimates"),
+        (("participants",), [0], "participants[0]"),
     ],
 )
 def test_inconsistent_rounds_are_rejected(path: tuple[Any, ...], value: object, reason: str) -> None:
-    assert parse_round(changed(ROUND.encode(), path, value), RUN, 7) == Rejected(reason)
+    result = parse_round(changed(ROUND.encode(), path, value), RUN, 7)
+    assert isinstance(result, Rejected) and reason in result.reason
 
 
 def test_negative_durations_count_as_zero() -> None:
@@ -266,6 +277,10 @@ def test_round_without_participants_is_void() -> None:
 )
 def test_inconsistent_manifests_are_rejected(path: tuple[Any, ...], value: object) -> None:
     assert isinstance(parse_manifest(changed(MANIFEST.encode(), path, value)), Rejected)
+
+
+def test_manifest_with_an_infinite_setting_is_rejected() -> None:
+    assert isinstance(parse_manifest(MANIFEST.encode().replace(b'"diloco"', b"1e999")), Rejected)
 
 
 @pytest.mark.parametrize(("kind", "longest"), [("round", MAX_RECORD_BYTES), ("manifest", MAX_MANIFEST_BYTES)])

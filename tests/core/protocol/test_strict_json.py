@@ -1,24 +1,32 @@
 """Any bytes are parsed to a value of the right type or to a reason, never to an exception."""
 
 import json
-import re
-from collections.abc import Callable
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, make_dataclass
+from typing import Annotated, Any, Literal
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec import Meta
 
 from gradientmail_core.protocol.strict_json import (
-    HEX,
     MAX_COUNT,
-    SHA256,
-    Fields,
+    MAX_SECONDS,
+    Count,
+    Hex,
     InvalidField,
+    Name,
+    Number,
+    Omissible,
     Rejected,
+    Seconds,
+    Sha256,
+    Text,
     canonical_json,
-    parse_object,
+    decode,
+    load_object,
+    matching,
     parse_or_reject,
 )
 
@@ -30,17 +38,23 @@ VALUES = st.recursive(
     max_leaves=12,
 )
 
-READERS: dict[str, Callable[[Fields], object]] = {
-    "text": lambda fields: fields.text("x"),
-    "count": lambda fields: fields.count("x"),
-    "number": lambda fields: fields.number("x"),
-    "flag": lambda fields: fields.flag("x"),
-    "items": lambda fields: fields.items("x", 3),
-    "objects": lambda fields: fields.objects("x", 3),
-    "object": lambda fields: fields.object("x"),
-    "mapping": lambda fields: fields.mapping("x"),
-    "optional_text": lambda fields: fields.optional_text("x"),
-    "optional_number": lambda fields: fields.optional_number("x"),
+
+@dataclass(frozen=True)
+class Empty:
+    pass
+
+
+KINDS: dict[str, object] = {
+    "text": Text,
+    "count": Count,
+    "number": Number,
+    "flag": bool,
+    "items": Annotated[tuple[object, ...], Meta(max_length=3)],
+    "objects": Annotated[tuple[Empty, ...], Meta(max_length=3)],
+    "object": Empty,
+    "mapping": Mapping[str, object],
+    "optional_text": Text | None,
+    "optional_number": Number | None,
 }
 ACCEPTED = {
     "text": {"word"},
@@ -60,20 +74,30 @@ JSON_VALUES: dict[str, object] = {
 }  # fmt: skip
 
 
-def read(body: bytes | str) -> Fields | Rejected:
-    return parse_or_reject(lambda: parse_object(body, LONGEST))
+def read(body: bytes | str) -> Empty | Rejected:
+    return decode(body, Empty, LONGEST)
+
+
+def read_field(kind: object, body: str) -> Any:
+    """Return the field ``x`` of a record in which it has the type ``kind`` and a default, or the rejection."""
+    record = decode(body, make_dataclass("Record", [("x", kind, "default")], frozen=True), 10**6)
+    return record if isinstance(record, Rejected) else record.x
+
+
+def read_value(kind: object, value: object) -> Any:
+    return read_field(kind, json.dumps({"x": value}))
 
 
 @given(st.binary(max_size=200) | st.text(max_size=200))
 @settings(deadline=None)
 def test_arbitrary_bytes_never_raise(body: bytes | str) -> None:
-    assert isinstance(read(body), Fields | Rejected)
+    assert isinstance(read(body), Empty | Rejected)
 
 
 @given(VALUES)
 @settings(deadline=None)
 def test_only_json_objects_are_accepted(value: object) -> None:
-    assert isinstance(read(json.dumps(value)), Fields) == isinstance(value, dict)
+    assert isinstance(read(json.dumps(value)), Empty) == isinstance(value, dict)
 
 
 def nested(levels: int, opening: str, closing: str) -> str:
@@ -83,11 +107,9 @@ def nested(levels: int, opening: str, closing: str) -> str:
 @pytest.mark.parametrize(("opening", "closing"), [("[", "]"), ('{"a":', "}"), ('[{"a":', "}]")])
 def test_deep_nesting_is_rejected(opening: str, closing: str) -> None:
     for levels in (1, 8, 15):
-        assert isinstance(parse_or_reject(partial(parse_object, nested(levels, opening, closing), LONGEST)), Fields)
+        assert isinstance(read(nested(levels, opening, closing)), Empty)
     for levels in (40, 400, *range(900, 1000, 7), 100_000):
-        assert isinstance(parse_or_reject(partial(parse_object, nested(levels, opening, closing), 10**6)), Rejected), (
-            levels
-        )
+        assert isinstance(decode(nested(levels, opening, closing), Empty, 10**6), Rejected), levels
 
 
 @pytest.mark.parametrize("body", ['{"a":1,"a":1}', '{"b":{"a":1,"a":2}}', '{"b":[{"a":1,"c":0,"a":2}]}'])
@@ -97,65 +119,94 @@ def test_duplicate_names_are_rejected(body: str) -> None:
 
 @pytest.mark.parametrize("number", ["NaN", "Infinity", "-Infinity", "1e999", "-1e999", "1" + "0" * 400, "9" * 5000])
 def test_non_finite_numbers_are_rejected(number: str) -> None:
-    assert isinstance(parse_or_reject(lambda: parse_object(f'{{"x":{number}}}', LONGEST).number("x")), Rejected)
-    assert isinstance(parse_or_reject(lambda: parse_object(f'{{"x":{number}}}', LONGEST).count("x")), Rejected)
+    assert isinstance(read_field(Number, f'{{"x":{number}}}'), Rejected)
+    assert isinstance(read_field(Count, f'{{"x":{number}}}'), Rejected)
 
 
-@pytest.mark.parametrize("reader", READERS)
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("value", JSON_VALUES)
-def test_fields_are_checked_for_their_type(reader: str, value: str) -> None:
-    fields = Fields({"x": JSON_VALUES[value]})
-    result = parse_or_reject(lambda: READERS[reader](fields))
-    assert isinstance(result, Rejected) == (value not in ACCEPTED[reader])
+def test_fields_are_checked_for_their_type(kind: str, value: str) -> None:
+    result = read_value(KINDS[kind], JSON_VALUES[value])
+    assert isinstance(result, Rejected) == (value not in ACCEPTED[kind])
 
 
-@pytest.mark.parametrize("reader", READERS)
-def test_missing_field_is_named(reader: str) -> None:
-    assert parse_or_reject(lambda: READERS[reader](Fields({}))) == Rejected("x is missing")
+@pytest.mark.parametrize("kind", KINDS)
+def test_missing_field_is_named(kind: str) -> None:
+    assert read_field(KINDS[kind], "{}") == Rejected("x is missing")
 
 
-@given(st.sampled_from(sorted(READERS)), VALUES)
+def test_omissible_field_has_its_default_and_its_limits() -> None:
+    assert read_field(Omissible[Seconds], "{}") == "default"
+    assert [read_value(Omissible[Seconds], value) for value in (-1, 2, 1e300)] == [0, 2, MAX_SECONDS]
+    assert isinstance(read_value(Omissible[Seconds], None), Rejected)
+
+
+@dataclass(frozen=True)
+class Span:
+    start: Seconds
+    stop: Seconds = 9.0
+
+    def check(self) -> None:
+        if self.start > self.stop:
+            raise InvalidField("it is backwards")
+
+
+@pytest.mark.parametrize(
+    ("kind", "wrap"),
+    [
+        (Span | None, lambda span: span),
+        (tuple[Span, ...], lambda span: (span,)),
+        (Mapping[str, Span], lambda span: {"a": span}),
+    ],
+)
+def test_inner_records_are_required_adjusted_and_checked(kind: object, wrap: Callable[[object], object]) -> None:
+    assert read_value(kind, wrap({"start": -1, "stop": 1})) == wrap(Span(0, 1))
+    assert read_value(kind, wrap({"start": 1})) == Rejected("stop is missing")
+    assert read_value(kind, wrap({"start": 2, "stop": 1})) == Rejected("it is backwards")
+
+
+@pytest.mark.parametrize("word", ["\ud800", "\x1b[2J\n", "x" * 5000], ids=["surrogate", "escape", "long"])
+def test_unknown_word_gives_a_short_printable_reason(word: str) -> None:
+    reason = read_value(Literal["a"], word).reason
+    assert len(reason) < 200 and reason.isprintable()
+
+
+@given(st.sampled_from(sorted(KINDS)), VALUES)
 @settings(deadline=None)
-def test_field_values_never_raise(reader: str, value: object) -> None:
-    parse_or_reject(lambda: READERS[reader](Fields({"x": value})))
+def test_field_values_never_raise(kind: str, value: object) -> None:
+    read_value(KINDS[kind], value)
 
 
 def test_limits_are_enforced() -> None:
-    fields = Fields({"most": MAX_COUNT, "more": MAX_COUNT + 1, "long": "x" * 11, "list": [1, 2, 3, 4]})
-    assert fields.count("most") == MAX_COUNT
-    for read in (
-        lambda: fields.count("more"),
-        lambda: fields.count("most", 5),
-        lambda: fields.text("long", longest=10),
-        lambda: fields.items("list", 3),
-    ):
-        assert isinstance(parse_or_reject(read), Rejected)
-    assert isinstance(parse_or_reject(lambda: parse_object(b" " * 11, 10)), Rejected)
+    assert read_value(Count, MAX_COUNT) == MAX_COUNT
+    for kind, value in ((Count, MAX_COUNT + 1), (Name, "x" * 65), (Text, "x" * 1025), (KINDS["items"], [1, 2, 3, 4])):
+        assert isinstance(read_value(kind, value), Rejected)
+    assert decode(b"{}" + b" " * 9, Empty, 10) == Rejected("it is longer than 10 bytes")
 
 
 @pytest.mark.parametrize(
     ("pattern", "text", "matches"),
     [
-        (SHA256, "a" * 64, True),
-        (SHA256, "a" * 63, False),
-        (SHA256, "a" * 64 + "\n", False),
-        (SHA256, "A" * 64, False),
-        (SHA256, "٣" * 64, False),
-        (HEX, "0f", True),
-        (HEX, "", False),
-        (HEX, "0x1", False),
+        (Sha256, "a" * 64, True),
+        (Sha256, "a" * 63, False),
+        (Sha256, "a" * 64 + "\n", False),
+        (Sha256, "A" * 64, False),
+        (Sha256, "٣" * 64, False),
+        (Hex, "0f", True),
+        (Hex, "", False),
+        (Hex, "x0f", False),
+        (Annotated[str, matching("a|b")], "ab", False),
+        (Hex, "0x1", False),
     ],
 )
-def test_patterns_match_the_whole_string(pattern: re.Pattern[str], text: str, matches: bool) -> None:
-    result = parse_or_reject(lambda: Fields({"x": text}).text("x", pattern))
+def test_patterns_match_the_whole_string(pattern: object, text: str, matches: bool) -> None:
+    result = read_value(pattern, text)
     assert isinstance(result, str) == matches
 
 
 def test_reason_contains_the_path() -> None:
-    fields = Fields({"outer": {"lr": "fast"}, "list": [{}, {"n": -1}]})
-    assert parse_or_reject(lambda: fields.object("outer").number("lr")) == Rejected("outer.lr is not a finite number")
-    refusal = parse_or_reject(lambda: fields.objects("list", 2)[1].count("n"))
-    assert isinstance(refusal, Rejected) and refusal.reason.startswith("list[1].n is not an integer")
+    assert "x.start" in read_value(Span, {"start": "early", "stop": 1}).reason
+    assert "x[1]" in read_value(tuple[Count, ...], [1, -1]).reason
 
 
 def test_other_exceptions_are_not_hidden() -> None:
@@ -165,7 +216,7 @@ def test_other_exceptions_are_not_hidden() -> None:
     with pytest.raises(ZeroDivisionError):
         parse_or_reject(broken)
     with pytest.raises(InvalidField):
-        parse_object(b"[]", LONGEST)
+        load_object(b"[]", LONGEST)
 
 
 @given(st.dictionaries(st.text(), VALUES, max_size=5))

@@ -20,7 +20,12 @@ from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.gossip_records import MeanKey, MeanRecord, RosterKey, parse_gossip_key, parse_mean
 from gradientmail_core.protocol.keys import COMMITS, HEARTBEATS, MANIFEST
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
-from gradientmail_core.protocol.strict_json import Rejected, canonical_json, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import (
+    InvalidField,
+    Rejected,
+    canonical_json,
+    load_object,
+)
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -217,9 +222,7 @@ def _translate(body: bytes, translate: Callable[[object], object]) -> bytes:
 
     A body that isn't strict JSON is returned unchanged, so that it stays invalid.
     """
-    if isinstance(parse_or_reject(lambda: parse_object(bytes(body), len(body))), Rejected):
-        return body
     try:
-        return canonical_json(translate(json.loads(bytes(body))))
-    except ValueError:  # a number such as 1e999
+        return canonical_json(translate(load_object(bytes(body), len(body))))
+    except (InvalidField, ValueError):  # the latter for a number such as 1e999
         return body
