@@ -9,10 +9,15 @@ import json
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from gradientmail_core.protocol.keys import JOB
-from gradientmail_core.protocol.strict_json import MAX_COUNT, Rejected
+from gradientmail_core.protocol.strict_json import (
+    Count,
+    InvalidField,
+    Rejected,
+    convert,
+)
 
 MAX_DIVISION_BYTES: Final = 2**24
 """Half a million spans. A job has a few for each unmerged step."""
@@ -38,12 +43,12 @@ class Span(NamedTuple):
         block_start: The index of that block's first sample.
     """
 
-    lap: int
-    part: int
-    start: int = 0
-    stop: int = 0
-    block: int = 0
-    block_start: int = 0
+    lap: Count
+    part: Count
+    start: Count = 0
+    stop: Count = 0
+    block: Count = 0
+    block_start: Count = 0
 
     @property
     def name(self) -> PartName:
@@ -124,6 +129,16 @@ class Request:
         return self.first_shards if lap == self.first.lap else self.shards
 
 
+@dataclass(frozen=True, slots=True)
+class StoredDivision:
+    """A :class:`Division` as JSON holds it, with pairs in place of its mapping of steps."""
+
+    lap: Count
+    begun: Count
+    parts: tuple[tuple[Span, str], ...]
+    steps: tuple[tuple[Count, tuple[Span, ...]], ...]
+
+
 def division_key(number: int) -> str:
     """Return the mailbox key of the ``number``-th record that divides a stream's samples among a job's steps."""
     return f"{JOB}shards/{number:010d}"
@@ -138,40 +153,35 @@ def encode_divisions(divisions: Sequence[Division]) -> bytes:
     return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
 
 
+def load_divisions(body: bytes) -> list[StoredDivision] | Rejected:
+    """Decompress and parse what :func:`encode_divisions` returned, without asking whether it fits a stream."""
+    try:
+        return convert(json.loads(zlib.decompressobj().decompress(body, MAX_DIVISION_BYTES)), list[StoredDivision])
+    except (zlib.error, ValueError, RecursionError, InvalidField):
+        return Rejected("it isn't a division of this stream")
+
+
 def parse_divisions(body: bytes, requests: Sequence[Request]) -> list[Division] | Rejected:
     """Decompress and parse a record that divides a stream's samples among steps, or reject it.
 
     The record must have one division for each of the ``requests``, which fits that process's stream.
     """
-    try:
-        stored = json.loads(zlib.decompressobj().decompress(body, MAX_DIVISION_BYTES))
-        return [_parse_division(fields, request) for fields, request in zip(stored, requests, strict=True)]
-    except (zlib.error, ValueError, TypeError, LookupError, RecursionError):
+    divisions = load_divisions(body)
+    if isinstance(divisions, Rejected):
+        return divisions
+    if len(divisions) != len(requests) or not all(map(_fits, divisions, requests)):
         return Rejected("it isn't a division of this stream")
+    return [
+        Division(stored.lap, stored.begun, tuple(OpenPart(*part) for part in stored.parts), dict(stored.steps))
+        for stored in divisions
+    ]
 
 
-def parse_count(value: object) -> int:
-    """Return ``value`` if it is a whole number from 0; otherwise raise :class:`ValueError`."""
-    if type(value) is not int or not 0 <= value <= MAX_COUNT:
-        raise ValueError("not a count")
-    return value
-
-
-def _parse_division(fields: Any, request: Request) -> Division:
-    """Build a :class:`Division` from its JSON object.
-
-    Raises ValueError if it names a shard that the requester's stream lacks, or gives a step too many samples. Malformed
-    JSON values may also raise TypeError or LookupError.
-    """
-
-    def parse_span(numbers: Any) -> Span:
-        span = Span(*map(parse_count, numbers))
-        if not span.block_start <= span.start <= span.stop or span.part > request.count_shards(span.lap):
-            raise ValueError("not a span")
-        return span
-
-    parts = tuple(OpenPart(parse_span(span), str(reader)) for span, reader in fields["parts"])
-    steps = {parse_count(step): tuple(map(parse_span, spans)) for step, spans in fields["steps"]}
-    if any(sum(span.size for span in spans) > request.samples for spans in steps.values()):
-        raise ValueError("too many samples")
-    return Division(parse_count(fields["lap"]), parse_count(fields["begun"]), parts, steps)
+def _fits(stored: StoredDivision, request: Request) -> bool:
+    """Return whether a division names only shards of the requester's stream, and gives no step too many samples."""
+    if any(sum(span.size for span in spans) > request.samples for _, spans in stored.steps):
+        return False
+    named = [span for span, _ in stored.parts] + [span for _, spans in stored.steps for span in spans]
+    return all(
+        span.block_start <= span.start <= span.stop and span.part <= request.count_shards(span.lap) for span in named
+    )

@@ -34,8 +34,8 @@ from gradientmail_core.adapters.torch.parameter_names import is_a
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.records import digest
-from gradientmail_core.protocol.shard_records import parse_count
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.utils.arithmetic import ceil_div
 
 logger = logging.getLogger("gradientmail")
@@ -193,7 +193,7 @@ class ShardedSource(StreamSource):
             pairs = zip(streams, first["streams"], strict=False)
             is_same = all(is_same_stream(*pair, may_refuse=job.compares_data) for pair in pairs)
             is_same &= (len(streams), shape) == (len(first["streams"]), first["shape"])
-            self._workers = min(parse_count(first["workers"]), MAX_WORKERS)
+            self._workers = min(_parse_count(first["workers"]), MAX_WORKERS)
             self._job_steps = described.steps
         except _BAD_RECORD as error:
             raise _make_record_error("description") from error
@@ -317,8 +317,8 @@ class ShardedSource(StreamSource):
         assert self._pipeline is not None
         try:
             lap, batches, rows = stored["cuts"][0 if self._is_dispatched else self._ranks.rank]
-            cut = Cut(parse_count(lap), parse_count(batches), {shard: parse_count(count) for shard, count in rows})
-            self._cut_step = parse_count(stored["step"])
+            cut = Cut(_parse_count(lap), _parse_count(batches), {shard: _parse_count(count) for shard, count in rows})
+            self._cut_step = _parse_count(stored["step"])
         except _BAD_RECORD as error:
             raise _make_record_error("division") from error
         self._divided = DividedStream(
@@ -332,6 +332,13 @@ class ShardedSource(StreamSource):
             joined=self._joined,
         )
         return True
+
+
+def _parse_count(value: object) -> int:
+    """Return ``value`` if it is a whole number from 0; otherwise raise :class:`ValueError`."""
+    if type(value) is not int or not 0 <= value <= MAX_COUNT:
+        raise ValueError("not a count")
+    return value
 
 
 def _make_record_error(subject: str) -> RunMismatch:

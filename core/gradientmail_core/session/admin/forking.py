@@ -1,10 +1,8 @@
 """Creates a run that continues another one's job from a kept model. The other run is only read."""
 
 import asyncio
-import json
 import os
 import random
-import zlib
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -31,8 +29,9 @@ from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, model_
 from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES, OF_TRAINING, ORDERS
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Conventions, Section
-from gradientmail_core.protocol.shard_records import MAX_DIVISION_BYTES, division_key, parse_count
+from gradientmail_core.protocol.shard_records import MAX_DIVISION_BYTES, division_key, load_divisions
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.session.admin.download import open_all_stages
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
 from gradientmail_core.session.runtime.signed_objects import protect_mailbox
@@ -153,11 +152,10 @@ async def _find_division(mailbox: Mailbox, remaining_steps: StepSet) -> int | No
 
 def _list_dealt_steps(body: bytes) -> set[int] | None:
     """Return the steps to which a stream's compressed division record assigns samples; None if it is damaged."""
-    try:
-        divisions = json.loads(zlib.decompressobj().decompress(body, MAX_DIVISION_BYTES))
-        return {parse_count(step) for step, _ in divisions[0]["steps"]}
-    except (zlib.error, ValueError, TypeError, LookupError, RecursionError):
+    divisions = load_divisions(body)
+    if isinstance(divisions, Rejected) or not divisions:
         return None
+    return {step for step, _ in divisions[0].steps}
 
 
 class ForkWriter:
