@@ -15,10 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import RoundRecord
-from gradientmail_core.protocol.strict_json import (
-    Count,
-    convert,
-)
+from gradientmail_core.protocol.strict_json import Count, convert
 
 MAX_REMEMBERED = 10_000
 """The most names or keys of one kind that a node keeps, so that new nodes or garbage can't fill its memory."""

@@ -25,13 +25,7 @@ from gradientmail_core.mailbox.base import Mailbox, list_all
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES
-from gradientmail_core.protocol.strict_json import (
-    Count,
-    InvalidField,
-    Omissible,
-    canonical_json,
-    decode,
-)
+from gradientmail_core.protocol.strict_json import Count, InvalidField, Omissible, canonical_json, decode
 from gradientmail_core.utils.clock import Clock, DeadlineExceeded
 
 VERDICTS: Final = f"{JOB}verdicts/"

@@ -31,10 +31,7 @@ from gradientmail_core.protocol.keys import BLOBS, LIVE, MANIFEST, HeartbeatKey,
 from gradientmail_core.protocol.order_records import ORDERS, agree_on_bytes
 from gradientmail_core.protocol.records import Manifest, digest
 from gradientmail_core.protocol.step_sets import NO_STEPS
-from gradientmail_core.protocol.strict_json import (
-    canonical_json,
-    record_fields,
-)
+from gradientmail_core.protocol.strict_json import canonical_json, record_fields
 from gradientmail_core.utils.limits import MAX_WHOLE
 from gradientmail_core.utils.polling import PAID
 

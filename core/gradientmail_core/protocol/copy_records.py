@@ -15,14 +15,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import FULL, is_blob_key, parse_blob_round
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Manifest, Section
-from gradientmail_core.protocol.strict_json import (
-    Name,
-    Rejected,
-    Sha256,
-    Text,
-    canonical_json,
-    decode,
-)
+from gradientmail_core.protocol.strict_json import Name, Rejected, Sha256, Text, canonical_json, decode
 from gradientmail_core.utils.clock import Clock
 
 

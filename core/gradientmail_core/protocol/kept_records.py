@@ -17,13 +17,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.keys import JOB, MAX_ROUND
 from gradientmail_core.protocol.numbered_records import find_newer_record
 from gradientmail_core.protocol.records import Manifest
-from gradientmail_core.protocol.strict_json import (
-    Count,
-    Hex,
-    Rejected,
-    canonical_json,
-    decode,
-)
+from gradientmail_core.protocol.strict_json import Count, Hex, Rejected, canonical_json, decode
 
 KEPT = f"{JOB}kept/"
 FORK_NODE = "gradientmail-fork"

@@ -24,13 +24,7 @@ from msgspec import Meta
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES
-from gradientmail_core.protocol.strict_json import (
-    Hex,
-    Name,
-    Rejected,
-    canonical_json,
-    decode,
-)
+from gradientmail_core.protocol.strict_json import Hex, Name, Rejected, canonical_json, decode
 
 MAX_UNITS = 10**8
 

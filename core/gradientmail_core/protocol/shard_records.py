@@ -12,12 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
 from gradientmail_core.protocol.keys import JOB
-from gradientmail_core.protocol.strict_json import (
-    Count,
-    InvalidField,
-    Rejected,
-    convert,
-)
+from gradientmail_core.protocol.strict_json import Count, InvalidField, Rejected, convert
 
 MAX_DIVISION_BYTES: Final = 2**24
 """Half a million spans. A job has a few for each unmerged step."""

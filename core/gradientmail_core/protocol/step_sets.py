@@ -6,10 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gradientmail_core.protocol.strict_json import (
-    Count,
-    InvalidField,
-)
+from gradientmail_core.protocol.strict_json import Count, InvalidField
 
 MAX_RANGES = 20_000
 """A record can hold this many ranges, even if they have the largest numbers."""

@@ -21,16 +21,7 @@ from msgspec import Meta
 
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
-from gradientmail_core.protocol.strict_json import (
-    Count,
-    Hex,
-    Number,
-    Omissible,
-    Rejected,
-    Text,
-    decode,
-    matching,
-)
+from gradientmail_core.protocol.strict_json import Count, Hex, Number, Omissible, Rejected, Text, decode, matching
 
 REPLACED: Final = f"{JOB}replaced"
 STOPPED: Final = f"{JOB}stopped"

@@ -18,11 +18,7 @@ from gradientmail_core.protocol.commit_log import (
     read_round,
 )
 from gradientmail_core.protocol.keys import commit_key
-from gradientmail_core.protocol.records import (
-    MAX_RECORD_BYTES,
-    RoundRecord,
-    digest,
-)
+from gradientmail_core.protocol.records import MAX_RECORD_BYTES, RoundRecord, digest
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.utils.clock import Clock
 from tests.core.mailbox.simulated_faults import Faults

@@ -5,11 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
-from gradientmail_core.protocol.strict_json import (
-    InvalidField,
-    canonical_json,
-    convert,
-)
+from gradientmail_core.protocol.strict_json import InvalidField, canonical_json, convert
 
 numbers = st.sets(st.integers(0, 30))
 

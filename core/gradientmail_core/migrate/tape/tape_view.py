@@ -20,12 +20,7 @@ from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.gossip_records import MeanKey, MeanRecord, RosterKey, parse_gossip_key, parse_mean
 from gradientmail_core.protocol.keys import COMMITS, HEARTBEATS, MANIFEST
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
-from gradientmail_core.protocol.strict_json import (
-    InvalidField,
-    Rejected,
-    canonical_json,
-    load_object,
-)
+from gradientmail_core.protocol.strict_json import InvalidField, Rejected, canonical_json, load_object
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout
 
