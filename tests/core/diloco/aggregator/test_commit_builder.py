@@ -332,7 +332,7 @@ def test_flood_of_refusals_readable() -> None:
 
 def test_snapshot_record_has_all_fields() -> None:
     of_jobs = {"job_steps", "rate", "unmoved", "skipped_steps"}
-    assert set(json.loads(accept().record.encode())) == set(SnapshotRecord.__slots__) - of_jobs
+    assert set(json.loads(accept().record.encode())) == {"format", *SnapshotRecord.__slots__} - of_jobs
 
 
 def test_rounds_with_only_refusals_dont_put_the_next_ones_off() -> None:
