@@ -18,7 +18,9 @@ import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from typing import Annotated, Protocol, runtime_checkable
+
+from msgspec import Meta
 
 from gradientmail_core.engine.remote_checkpoint_storage import MAX_BYTES, MAX_PARTS, PART_BYTES
 from gradientmail_core.engine.run import Host
@@ -28,13 +30,12 @@ from gradientmail_core.protocol.parallel_transfers import PARALLEL_TRANSFERS
 from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES, digest
 from gradientmail_core.protocol.saved_state import Array, SavedState, decode_state, encode_state
 from gradientmail_core.protocol.strict_json import (
-    HEX,
-    SHA256,
-    Fields,
-    InvalidField,
+    Count,
     Rejected,
+    Sha256,
     canonical_json,
-    parse_object,
+    convert,
+    load_object,
     parse_or_reject,
 )
 from gradientmail_core.utils.clock import read_device
@@ -283,7 +284,7 @@ async def _load_handover(host: Host, run: str, key: str) -> Handover | Rejected:
         return Rejected("its record is missing")
     record = parse_or_reject(lambda: _parse_record(body, run))
     if isinstance(record, Rejected):
-        return Rejected(f"its record is {record.reason}")
+        return Rejected(f"its record is invalid: {record.reason}")
     parts, position = record
     arrays: dict[str, Array] = {}
     plain: dict[str, object] = {}
@@ -297,24 +298,21 @@ async def _load_handover(host: Host, run: str, key: str) -> Handover | Rejected:
     return Handover(str(parse_handover_key(key)), step, SavedState(arrays, plain) if plain else None, position)
 
 
+@dataclass(frozen=True, slots=True)
+class _StoredRecord:
+    format: int
+    run: str
+    parts: Annotated[
+        tuple[tuple[Count, Annotated[int, Meta(ge=0, le=MAX_BYTES)], Sha256], ...], Meta(max_length=MAX_PARTS)
+    ]
+    position: Mapping[str, object]
+
+
 def _parse_record(body: bytes, run: str) -> tuple[list[StoredPart], Mapping[str, object]]:
     """Parse a handover's record into its parts and the position in the data.
 
     Raises:
         InvalidField: The record is malformed, or has another format or run id.
     """
-    fields = parse_object(body, MAX_RECORD_BYTES)
-    if fields.count("format") != FORMAT:
-        raise InvalidField("of another format")
-    if fields.text("run", HEX) != run:
-        raise InvalidField("of another run")
-    return [_parse_part(item) for item in fields.items("parts", MAX_PARTS)], fields.mapping("position")
-
-
-def _parse_part(item: object) -> StoredPart:
-    """Parse a ``[number, size, digest]`` entry of a handover's record, or raise ``InvalidField``."""
-    match item:
-        case [int() as number, int() as size, str() as sha256] if SHA256.match(sha256):
-            fields = Fields({"number": number, "size": size})
-            return StoredPart(fields.count("number"), fields.count("size", MAX_BYTES), sha256)
-    raise InvalidField("damaged")
+    record = convert(load_object(body, MAX_RECORD_BYTES), _StoredRecord, format=FORMAT, run=run)
+    return [StoredPart(*part) for part in record.parts], record.position

@@ -11,6 +11,9 @@ late.
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta
 
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
@@ -18,15 +21,7 @@ from gradientmail_core.events import RemoteCheckpointSkipped
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES, digest
 from gradientmail_core.protocol.saved_state import SavedState, decode_state, encode_state
-from gradientmail_core.protocol.strict_json import (
-    HEX,
-    SHA256,
-    InvalidField,
-    Rejected,
-    canonical_json,
-    parse_object,
-    parse_or_reject,
-)
+from gradientmail_core.protocol.strict_json import Rejected, Sha256, canonical_json, decode
 
 REMOTE_CHECKPOINTS = "checkpoints/"
 PART_BYTES = 64 * 2**20  # takes seconds on a usual connection, so an interrupted upload loses little
@@ -35,6 +30,15 @@ MAX_BYTES = 64 * 2**30  # bounds the memory that a false record can make a node 
 FALLBACK_OLDER = "continuing from the checkpoint before it"
 FALLBACK_FRESH = "starting like a new node, from the run's newest parameters"
 _KEY = re.compile(r"checkpoints/([^/]+)/(\d{10}-[0-9a-f]{16})/(record|\d{4})\Z", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredRecord:
+    format: int
+    run: str
+    node: str
+    size: Annotated[int, Meta(ge=0, le=MAX_BYTES)]
+    parts: Annotated[tuple[Sha256, ...], Meta(max_length=MAX_PARTS)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,25 +153,11 @@ class RemoteCheckpointStore:
         body = await bounded_get(self._host.mailbox, f"{folder}record", MAX_RECORD_BYTES)
         if body is None:
             return Rejected("it was never finished")
-        record = parse_or_reject(lambda: self._parse_record(body))
+        record = decode(body, _StoredRecord, MAX_RECORD_BYTES, format=FORMAT, run=self._run, node=self._host.node)
         if isinstance(record, Rejected):
-            return Rejected(f"its record is {record.reason}")
-        state = await self._read_parts(folder, *record)
+            return Rejected(f"its record is invalid: {record.reason}")
+        state = await self._read_parts(folder, record.size, record.parts)
         return state if isinstance(state, Rejected) else decode_state(state)
-
-    def _parse_record(self, body: bytes) -> tuple[int, Sequence[str]]:
-        """Parse a checkpoint's record into the state's size in bytes and the digests of its parts.
-
-        Raises:
-            InvalidField: The record is malformed, or has another format, run or node.
-        """
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        if fields.count("format") != FORMAT:
-            raise InvalidField("of another format")
-        if fields.text("run", HEX) != self._run or fields.text("node", longest=64) != self._host.node:
-            raise InvalidField("of another run or node")
-        digests = [part for part in fields.items("parts", MAX_PARTS) if isinstance(part, str) and SHA256.match(part)]
-        return fields.count("size", MAX_BYTES), digests
 
     async def _read_parts(self, folder: str, size: int, digests: Sequence[str]) -> bytes | Rejected:
         """Download and join a checkpoint's parts, or return why they don't match the expected digests and size."""

@@ -17,7 +17,7 @@ from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, digest
-from gradientmail_core.protocol.strict_json import HEX, Rejected, canonical_json, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import Hex, Rejected, Text, canonical_json, decode
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.polling import LISTING
@@ -37,9 +37,9 @@ class WeightsRecord:
         digest: The digest of the parts' digests.
     """
 
-    owner: str
+    owner: Hex
     tensors: str
-    digest: str
+    digest: Text
 
 
 class ScriptWeights:
@@ -103,7 +103,7 @@ class ScriptWeights:
         body = await bounded_get(self._host.mailbox, self.key, MAX_MANIFEST_BYTES)
         if body is None:
             return Rejected("no machine has uploaded these weights")
-        record = parse_or_reject(lambda: _parse(body))
+        record = decode(body, WeightsRecord, MAX_MANIFEST_BYTES)
         if isinstance(record, Rejected):
             return record
 
@@ -124,10 +124,3 @@ class ScriptWeights:
         for entry in await list_all(self._host.mailbox, self._folder):
             if entry.key.startswith(self._folder + owner):
                 await self._host.mailbox.delete(entry.key)
-
-
-def _parse(body: bytes) -> WeightsRecord:
-    """Parse a stored :class:`WeightsRecord`. Raises :class:`InvalidField` if it is malformed."""
-    fields = parse_object(body, MAX_MANIFEST_BYTES)
-    tensors = fields.text("tensors", longest=MAX_MANIFEST_BYTES)
-    return WeightsRecord(fields.text("owner", HEX), tensors, fields.text("digest"))

@@ -8,16 +8,20 @@ They are numbered without gaps, created once, and never changed::
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeAlias, TypeGuard
+from typing import Annotated, Any, Final, TypeAlias, TypeGuard
+
+from msgspec import Meta
 
 from gradientmail_core.protocol.keys import JOB
+from gradientmail_core.protocol.strict_json import Count as Whole
 from gradientmail_core.protocol.strict_json import (
-    HEX,
-    Fields,
+    Hex,
     InvalidField,
     Rejected,
+    Text,
     canonical_json,
-    parse_object,
+    convert,
+    load_object,
     parse_or_reject,
 )
 
@@ -43,9 +47,14 @@ _NOT_FINITE: Final = ("nan", "inf", "-inf")
 class Count:
     """What the job's steps from ``start`` to ``stop`` - 1 add to its totals, such as their tokens, by name."""
 
-    start: int
-    stop: int
-    amounts: Mapping[str, float]
+    start: Whole
+    stop: Whole
+    amounts: Mapping[str, Any]
+
+    def check(self) -> None:
+        is_valid = all(_is_text(name) and is_amount(amount) for name, amount in self.amounts.items())
+        if self.start >= self.stop or not is_valid or len(self.amounts) > MAX_NAMES:
+            raise InvalidField("a count has no steps, or invalid amounts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +70,11 @@ class NodeLog:
         is_shown: Whether the node was alone, and has given these values to its trackers already.
     """
 
-    position: int
-    label: str
+    position: Whole
+    label: Annotated[str, Meta(max_length=MAX_LABEL_LENGTH)]
     values: Mapping[str, Value]
-    weight: int = 0
-    totals: Mapping[str, str] = field(default_factory=dict)
+    weight: Whole = 0
+    totals: Mapping[str, Text] = field(default_factory=dict)
     is_shown: bool = False
 
 
@@ -84,14 +93,14 @@ class Report:
         trackers: Digests of the tracker runs to which this process writes all entries that these lack so far.
     """
 
-    node: str
-    writer: str
-    reached: int
-    closes: int
-    seconds: float = 0.0
+    node: Text
+    writer: Text
+    reached: Whole
+    closes: Whole
+    seconds: Annotated[float, Meta(ge=0, lt=LARGEST)] = 0.0
     logs: tuple[NodeLog, ...] = ()
-    counts: tuple[Count, ...] = ()
-    trackers: tuple[str, ...] = ()
+    counts: Annotated[tuple[Count, ...], Meta(max_length=MAX_ITEMS)] = ()
+    trackers: Annotated[tuple[Hex, ...], Meta(max_length=MAX_NAMES)] = ()
 
     def encode(self) -> bytes:
         """Return the report as canonical JSON. Values are pairs, which keep their order."""
@@ -107,6 +116,16 @@ class Report:
             for log in self.logs
         ]
         return canonical_json(replace(self, logs=logs))  # type: ignore[arg-type]  # only the encoder sees it
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredLogs:
+    logs: Annotated[tuple[dict[str, object], ...], Meta(max_length=MAX_ITEMS)]
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredValues:
+    values: Annotated[tuple[object, ...], Meta(max_length=MAX_NAMES)]
 
 
 def report_key(number: int) -> str:
@@ -128,22 +147,9 @@ def parse_report(body: bytes) -> Report | Rejected:
     """Parse a stored report, or return why it is invalid."""
 
     def parse() -> Report:
-        fields = parse_object(body, MAX_REPORT_BYTES)
-        trackers = fields.items("trackers", MAX_NAMES)
-        if not all(isinstance(tracker, str) and HEX.match(tracker) for tracker in trackers):
-            raise InvalidField("trackers is not a list of digests")
-        if not 0 <= fields.number("seconds") < LARGEST:
-            raise InvalidField("seconds is out of range")
-        return Report(
-            fields.text("node"),
-            fields.text("writer"),
-            fields.count("reached"),
-            fields.count("closes"),
-            fields.number("seconds"),
-            tuple(map(_parse_log, fields.objects("logs", MAX_ITEMS))),
-            tuple(map(_parse_count, fields.objects("counts", MAX_ITEMS))),
-            tuple(map(str, trackers)),
-        )
+        stored = load_object(body, MAX_REPORT_BYTES)
+        logs = tuple(map(_parse_log, convert(stored, _StoredLogs).logs))
+        return replace(convert(stored | {"logs": []}, Report), logs=logs)
 
     return parse_or_reject(parse)
 
@@ -163,10 +169,10 @@ def _encode_value(value: Value) -> object:
     return [str(float(value))] if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def _parse_log(fields: Fields) -> NodeLog:
+def _parse_log(stored: dict[str, object]) -> NodeLog:
     """Parse one of a report's logs."""
     values: dict[str, Value] = {}
-    for pair in fields.items("values", MAX_NAMES):
+    for pair in convert(stored, _StoredValues).values:
         match pair:
             case [name, [word]] if _is_text(name) and word in _NOT_FINITE:
                 values[name] = float(word)
@@ -174,22 +180,5 @@ def _parse_log(fields: Fields) -> NodeLog:
                 values[name] = value
             case _:
                 raise InvalidField("values is not a list of names with their values")
-    totals = fields.object("totals")
-    return NodeLog(
-        fields.count("position"),
-        fields.text("label", longest=MAX_LABEL_LENGTH),
-        values,
-        fields.count("weight"),
-        {name: totals.text(name) for name in values if name in totals},
-        fields.flag("is_shown"),
-    )
-
-
-def _parse_count(fields: Fields) -> Count:
-    """Parse one of a report's counts."""
-    stored = fields.mapping("amounts")
-    amounts = {name: amount for name, amount in stored.items() if _is_text(name) and is_amount(amount)}
-    count = Count(fields.count("start"), fields.count("stop"), amounts)
-    if count.start >= count.stop or len(amounts) < len(stored) or len(amounts) > MAX_NAMES:
-        raise InvalidField("a count has no steps, or invalid amounts")
-    return count
+    log = convert(stored | {"values": {}}, NodeLog)
+    return replace(log, values=values, totals={name: log.totals[name] for name in values if name in log.totals})

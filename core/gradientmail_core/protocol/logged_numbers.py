@@ -8,11 +8,13 @@ Overwritten by its process::
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
 
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
-from gradientmail_core.protocol.strict_json import Rejected, canonical_json, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import Count, Number, Rejected, canonical_json, clamped, decode
 from gradientmail_core.utils.arithmetic import ceil_div
 
 LOGS: Final = f"{JOB}logs/"
@@ -85,22 +87,40 @@ class LoggedNumbers:
         return canonical_json({"curves": curves, "steps": self.steps})
 
 
+@dataclass(frozen=True, slots=True)
+class _StoredPoint:
+    part: Count
+    step: Count
+    mean: Number
+    steps: Annotated[Count, clamped(1)]
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredCurve:
+    name: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]
+    points: Annotated[tuple[_StoredPoint, ...], Meta(max_length=MAX_POINTS + 1)]
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredNumbers:
+    curves: Annotated[tuple[_StoredCurve, ...], Meta(max_length=MAX_NAMES)]
+    steps: Count
+
+
 def parse_numbers(body: bytes) -> LoggedNumbers | Rejected:
     """Parse the stored curves of the metrics that a process has logged, or return why they are invalid."""
-
-    def parse() -> LoggedNumbers:
-        fields = parse_object(body, MAX_RECORD_BYTES)
-        points = {
-            curve.text("name", longest=MAX_NAME_LENGTH): {
-                point.count("part"): Point(point.count("step"), point.number("mean"), max(point.count("steps"), 1))
-                for point in curve.objects("points", MAX_POINTS + 1)
-                if abs(point.number("mean")) < LARGEST
-            }
-            for curve in fields.objects("curves", MAX_NAMES)
+    stored = decode(body, _StoredNumbers, MAX_RECORD_BYTES)
+    if isinstance(stored, Rejected):
+        return stored
+    points = {
+        curve.name: {
+            point.part: Point(point.step, point.mean, point.steps)
+            for point in curve.points
+            if abs(point.mean) < LARGEST
         }
-        return LoggedNumbers(points, fields.count("steps"))
-
-    return parse_or_reject(parse)
+        for curve in stored.curves
+    }
+    return LoggedNumbers(points, stored.steps)
 
 
 def merge_curves(logs: Iterable[LoggedNumbers]) -> dict[str, tuple[tuple[int, float], ...]]:

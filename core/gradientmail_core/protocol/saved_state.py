@@ -7,13 +7,14 @@ dtype and shape of each array, and the arrays' data. Nothing is pickled, so load
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Annotated, TypeAlias
 
 import numpy as np
+from msgspec import Meta
 from numpy.typing import NDArray
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.strict_json import InvalidField, Rejected, parse_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import InvalidField, Rejected, convert, load_object, parse_or_reject
 
 MAX_HEADER_BYTES = 64 * 2**20
 MAX_DIMENSIONS = 32
@@ -31,6 +32,12 @@ class SavedState:
 
     arrays: Mapping[str, Array] = field(default_factory=dict)
     plain: Mapping[str, object] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class _Header:
+    arrays: Annotated[tuple[object, ...], Meta(max_length=10**6)]
+    plain: Mapping[str, object]
 
 
 def encode_state(state: SavedState) -> bytes:
@@ -71,10 +78,10 @@ def _decode_state(header: bytes, data: memoryview) -> SavedState:
 
     Raises :class:`InvalidField` if the header is invalid, or doesn't match the length of the data.
     """
-    fields = parse_object(header, MAX_HEADER_BYTES)
+    stored = convert(load_object(header, MAX_HEADER_BYTES), _Header)
     arrays: dict[str, Array] = {}
     start = 0
-    for entry in fields.items("arrays", 10**6):
+    for entry in stored.arrays:
         name, dtype, shape = _parse_entry(entry)
         stop = start + dtype.itemsize * int(np.prod(shape, dtype=object))
         if stop > len(data):  # checked before any memory is allocated for it
@@ -83,7 +90,7 @@ def _decode_state(header: bytes, data: memoryview) -> SavedState:
         start = stop
     if start != len(data):
         raise InvalidField("there is data after the last array")
-    return SavedState(arrays, fields.mapping("plain"))
+    return SavedState(arrays, stored.plain)
 
 
 def _parse_entry(entry: object) -> tuple[str, np.dtype[np.generic], tuple[int, ...]]:

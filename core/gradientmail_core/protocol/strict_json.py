@@ -13,7 +13,7 @@ All this applies only to reading. So it is not in ``__post_init__``, which would
 import json
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cache
 from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar, get_args, get_type_hints
@@ -30,7 +30,6 @@ MAX_SECONDS = 1e6
 MAX_PROBLEM_LENGTH = 100
 """A reason is shown to people, and msgspec quotes an unknown word in full."""
 SHA256 = re.compile(r"[0-9a-f]{64}\Z")
-HEX = re.compile(r"[0-9a-f]{1,64}\Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,106 +77,6 @@ Hex: TypeAlias = Annotated[str, matching("[0-9a-f]{1,64}")]
 Sha256: TypeAlias = Annotated[str, matching("[0-9a-f]{64}")]
 
 
-class Fields:
-    """An untrusted JSON object, with methods that return a field after checking its type and range.
-
-    They raise :class:`InvalidField` if the field is missing or invalid, and so does the constructor if ``raw`` isn't a
-    dictionary. ``path`` is the object's place in its record, for these messages.
-    """
-
-    def __init__(self, raw: object, path: str = "") -> None:
-        if not isinstance(raw, dict):
-            raise InvalidField(f"{path or 'it'} is not a JSON object")
-        self._raw = raw
-        self._path = path
-
-    def __contains__(self, name: str) -> bool:
-        return name in self._raw
-
-    def has_value(self, name: str) -> bool:
-        """Return whether the field is there and not null."""
-        return self._raw.get(name) is not None
-
-    def _full_name(self, name: str) -> str:
-        """Return a field's dotted path from the top of the record, for error messages."""
-        return f"{self._path}.{name}" if self._path else name
-
-    def _get(self, name: str) -> object:
-        """Return a field's unchecked value; raise :class:`InvalidField` if the field is missing."""
-        if name not in self._raw:
-            raise InvalidField(f"{self._full_name(name)} is missing")
-        return self._raw[name]
-
-    def text(self, name: str, pattern: re.Pattern[str] | None = None, longest: int = 1024) -> str:
-        """Return a field that must be a string of at most ``longest`` characters, and match ``pattern`` if given."""
-        value = self._get(name)
-        if not isinstance(value, str) or len(value) > longest or (pattern is not None and not pattern.match(value)):
-            raise InvalidField(f"{self._full_name(name)} is not a valid string")
-        return value
-
-    def optional_text(self, name: str, pattern: re.Pattern[str] | None = None) -> str | None:
-        """Return a string field that must match ``pattern`` if given, or None for null. The field must exist."""
-        return None if self._get(name) is None else self.text(name, pattern)
-
-    def count(self, name: str, maximum: int = MAX_COUNT) -> int:
-        """Return a field that must be an integer from 0 to ``maximum``."""
-        value = self._get(name)
-        if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
-            raise InvalidField(f"{self._full_name(name)} is not an integer from 0 to {maximum}")
-        return value
-
-    def optional_count(self, name: str) -> int | None:
-        """Return a field that must be a non-negative integer, or None for null. The field must exist."""
-        return None if self._get(name) is None else self.count(name)
-
-    def number(self, name: str) -> float:
-        """Return a field that must be a finite number, as a float."""
-        value = self._get(name)
-        if (
-            isinstance(value, bool)
-            or not isinstance(value, int | float)
-            or abs(value) > 1e308  # isfinite raises OverflowError for an integer that no float can hold
-            or not math.isfinite(value)
-        ):
-            raise InvalidField(f"{self._full_name(name)} is not a finite number")
-        return float(value)
-
-    def optional_number(self, name: str) -> float | None:
-        """Return a field that must be a finite number, or None for null. The field must exist."""
-        return None if self._get(name) is None else self.number(name)
-
-    def flag(self, name: str) -> bool:
-        """Return a field that must be true or false."""
-        value = self._get(name)
-        if not isinstance(value, bool):
-            raise InvalidField(f"{self._full_name(name)} is not true or false")
-        return value
-
-    def items(self, name: str, max_count: int) -> Sequence[object]:
-        """Return a field that must be a list of at most ``max_count`` values. The values aren't checked."""
-        value = self._get(name)
-        if not isinstance(value, list) or len(value) > max_count:
-            raise InvalidField(f"{self._full_name(name)} is not a list of at most {max_count} values")
-        return value
-
-    def objects(self, name: str, max_count: int) -> list["Fields"]:
-        """Return a field that must be a list of at most ``max_count`` JSON objects, each as :class:`Fields`."""
-        return [
-            Fields(item, f"{self._full_name(name)}[{index}]") for index, item in enumerate(self.items(name, max_count))
-        ]
-
-    def mapping(self, name: str) -> Mapping[str, object]:
-        """Return a field that must be a JSON object, as a plain mapping whose values aren't checked."""
-        value = self._get(name)
-        if not isinstance(value, dict):
-            raise InvalidField(f"{self._full_name(name)} is not an object")
-        return value
-
-    def object(self, name: str) -> "Fields":
-        """Return a field that must be a JSON object, as :class:`Fields`."""
-        return Fields(self._get(name), self._full_name(name))
-
-
 def _reject_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
     """Build a JSON object's dictionary from its pairs; raise :class:`InvalidField` if a name occurs twice."""
     fields = dict(pairs)
@@ -192,11 +91,6 @@ def _reject_constant(name: str) -> object:
 
 
 _STRICT = json.JSONDecoder(object_pairs_hook=_reject_duplicates, parse_constant=_reject_constant)
-
-
-def parse_object(body: bytes | str, longest: int) -> Fields:
-    """Parse an untrusted JSON object, and return it as :class:`Fields`."""
-    return Fields(load_object(body, longest))
 
 
 def decode(body: bytes | str, kind: type[T], longest: int, /, **expected: object) -> T | Rejected:
