@@ -18,11 +18,7 @@ from gradientmail_core.protocol.commit_log import (
     read_round,
 )
 from gradientmail_core.protocol.keys import commit_key
-from gradientmail_core.protocol.records import (
-    MAX_RECORD_BYTES,
-    RoundRecord,
-    digest,
-)
+from gradientmail_core.protocol.records import MAX_RECORD_BYTES, RoundRecord, digest
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.utils.clock import Clock
 from tests.core.mailbox.simulated_faults import Faults
@@ -36,7 +32,7 @@ INVALID_OBJECTS: dict[str, bytes] = {
     "too large": b" " * (MAX_RECORD_BYTES + 1),
     "another run": replace(ROUND, run=OTHER_RUN).encode(),
     "another round": replace(ROUND, round=8).encode(),
-    "another format": replace(ROUND, format=99).encode(),
+    "another format": ROUND.encode().replace(b'"format":1', b'"format":99'),
 }
 
 
