@@ -133,7 +133,7 @@ def encode_payload(
 
     # The header contains the data's digest, so leave room for it and write the data first.
     entries = payload_entries(layout, codec)
-    header_bytes = len(_encode_header(entries, make_metadata(PLACEHOLDER_DIGEST)))
+    header_bytes = len(encode_header(entries, make_metadata(PLACEHOLDER_DIGEST)))
     body = large_arrays.empty_bytes(header_bytes + _data_bytes(entries)).data
     parts = _part_views(body[header_bytes:], codec, layout.size)
     if isinstance(values, InMemoryFragment):
@@ -144,7 +144,7 @@ def encode_payload(
     else:
         codec.encode(np.ascontiguousarray(values, np.float32).reshape(-1), parts)
 
-    header = _encode_header(entries, make_metadata(digest_data(body[header_bytes:], is_checksum=has_checksum)))
+    header = encode_header(entries, make_metadata(digest_data(body[header_bytes:], is_checksum=has_checksum)))
     if len(header) != header_bytes:
         raise ConfigurationError(
             "The length of the payload's metadata depends on the digest.", "Give every field a fixed length."
@@ -164,7 +164,7 @@ def parse_payload(body: Body, layout: FragmentLayout, codec: Codec) -> Payload |
     Returns :class:`Malformed` unless the file has exactly the tensors that the layout and the codec call for.
     """
     entries = payload_entries(layout, codec)
-    header = _read_header(body, max_header_bytes(entries))
+    header = read_header(body, max_header_bytes(entries))
     if isinstance(header, Malformed):
         return header
 
@@ -182,13 +182,13 @@ def parse_payload(body: Body, layout: FragmentLayout, codec: Codec) -> Payload |
 
 def read_metadata(body: Body) -> Mapping[str, str] | Malformed:
     """Return the metadata of a safetensors file without checking its tensors."""
-    header = _read_header(body, MAX_HEADER_BYTES)
+    header = read_header(body, MAX_HEADER_BYTES)
     return header if isinstance(header, Malformed) else header.metadata
 
 
 def is_complete(body: Body) -> bool:
     """Return True if ``body`` is a safetensors file, with any tensors, that was not truncated."""
-    header = _read_header(body, MAX_HEADER_BYTES)
+    header = read_header(body, MAX_HEADER_BYTES)
     if isinstance(header, Malformed):
         return False
     tensors = header.tensors
@@ -199,7 +199,7 @@ def is_complete(body: Body) -> bool:
 
 def max_header_bytes(entries: Sequence[TensorEntry]) -> int:
     """Return the largest valid size of a safetensors header with these tensors, with metadata and length field."""
-    return len(_encode_header(entries, {})) + MAX_METADATA_BYTES
+    return len(encode_header(entries, {})) + MAX_METADATA_BYTES
 
 
 @cache
@@ -223,7 +223,7 @@ def _data_bytes(entries: Sequence[TensorEntry]) -> int:
     return entries[-1].end if entries else 0
 
 
-def _encode_header(entries: Sequence[TensorEntry], metadata: Mapping[str, str]) -> bytes:
+def encode_header(entries: Sequence[TensorEntry], metadata: Mapping[str, str]) -> bytes:
     """Return a safetensors header: its length, and its JSON, padded so that the data starts at a multiple of 64."""
     fields: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     fields.update((entry.name, entry.to_json()) for entry in entries)
@@ -239,7 +239,7 @@ def _part_views(data: memoryview, codec: Codec, size: int) -> list[Uint8Array]:
     return [flat[begin:end] for begin, end in itertools.pairwise(borders)]
 
 
-class _Header(NamedTuple):
+class Header(NamedTuple):
     """A parsed safetensors header: the unchecked entry of each tensor, the metadata, and the data's byte offset."""
 
     tensors: dict[str, object]
@@ -264,7 +264,7 @@ def _reject_constant(name: str) -> object:
     raise _InvalidHeader(f"it contains {name}, which is not valid JSON")
 
 
-def _read_header(body: Body, max_bytes: int) -> _Header | Malformed:
+def read_header(body: Body, max_bytes: int) -> Header | Malformed:
     """Parse the header of a safetensors file, or return why it is invalid. Its tensors' entries aren't checked."""
     view = memoryview(body).cast("B")
     if view.nbytes < LENGTH_BYTES:
@@ -283,7 +283,7 @@ def _read_header(body: Body, max_bytes: int) -> _Header | Malformed:
     metadata = fields.pop("__metadata__", {})
     if not isinstance(metadata, dict) or not all(map(_is_text, (*metadata, *metadata.values()))):
         return Malformed("its metadata contains values that are not text")
-    return _Header(fields, metadata, end)
+    return Header(fields, metadata, end)
 
 
 def _is_same_entry(tensor: object, expected: Mapping[str, object]) -> bool:
