@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 from transformers import Trainer
 
 from gradientmail_core.plugin import SavedState
-from gradientmail_core.plugin.torch import ShiftedSampler, Stateful, TorchCheckpoint, decode_value, set_random_state
+from gradientmail_core.plugin.torch import ShiftedSampler, Stateful, TorchCheckpoint, load_value, set_random_state
 from gradientmail_hf.data import sampler_of, unwrap_loader
 from gradientmail_hf.internals import restart_token_speed
 
@@ -80,7 +80,7 @@ class TrainerCheckpoint:
         if self.is_ignored:
             return False
         self._parts.load(state)
-        self._random_state = decode_value(state.plain["random"], state.arrays)
+        self._random_state = load_value(state, "random")
         return True
 
     def restore_random_state(self) -> None:

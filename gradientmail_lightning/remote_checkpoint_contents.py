@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final, cast
 
 from gradientmail_core import ConfigurationError, Event, Mailbox
 from gradientmail_core.plugin import (
-    Array,
     Callback,
     RemoteCheckpointSkipped,
     SavedState,
@@ -25,10 +24,11 @@ from gradientmail_core.plugin.torch import (
     OptimizerState,
     ask_leader,
     check_state_names,
-    decode_value,
-    encode_value,
     get_random_state,
+    load_value,
+    save_values,
     set_random_state,
+    simplify,
     trainable_state_names,
 )
 from gradientmail_lightning import internals
@@ -167,46 +167,32 @@ class TrainerCheckpoint:
         checkpoint["callbacks"].get(NODE_STATE, {}).pop("session", None)  # saved by the session itself
         checkpoint[OPTIMIZERS] = [OptimizerState(optimizer).describe() for optimizer in trainer.strategy.optimizers]
 
-        arrays: dict[str, Array] = {}
-        callbacks = self._encode_parts(checkpoint.pop("callbacks"), "callback ", arrays)
+        checkpoint["callbacks"] = self._select_plain(checkpoint["callbacks"], "callback ")
         parts = {name: part for name, part in checkpoint.items() if not any(word in name for word in _EXCLUDED)}
-        rows = [*self._encode_parts(parts, "", arrays), ["callbacks", {"dict": callbacks}]]
-        return SavedState(arrays, {"checkpoint": {"dict": rows}, "random": self._encode_random_state(arrays)})
+        if self._replicas > 1:
+            self.omit("random numbers", "each process of a node has its own")
+        random_state = get_random_state() if self._replicas == 1 else None
+        return save_values({"checkpoint": self._select_plain(parts, ""), "random": random_state})
 
     def load(self, state: SavedState) -> bool:
         """Do nothing, and return False: Lightning has restored the state already, or was given another checkpoint."""
         return False
 
-    def _encode_parts(self, parts: Mapping[str, object], prefix: str, arrays: dict[str, Array]) -> list[list[object]]:
-        """Return ``[name, encoded state]`` for each part that is plain data, and add its tensors to ``arrays``.
+    def _select_plain(self, parts: Mapping[str, object], prefix: str) -> dict[str, object]:
+        """Return the parts that are plain data, and record the others as omitted, with ``prefix`` before their names.
 
-        Other parts are recorded as omitted. For one that a restart needs, :class:`ConfigurationError` is raised.
-
-        Args:
-            prefix: Precedes each part's name in the keys of ``arrays`` and in ``omitted``.
+        Raises:
+            ConfigurationError: If a part that a restart needs isn't plain data.
         """
-        rows: list[list[object]] = []
+        selected = {}
         for name, part in parts.items():
-            part_arrays: dict[str, Array] = {}
             try:
-                rows.append([name, encode_value(part, prefix + name, part_arrays)])
+                selected[name] = simplify(part, prefix + name)
             except ConfigurationError as error:
                 if name in _REQUIRED:
                     raise
                 self.omit(prefix + name, error.cause)
-                continue
-            arrays |= part_arrays
-        return rows
-
-    def _encode_random_state(self, arrays: dict[str, Array]) -> object:
-        """Return the encoded state of the random generators, and add its tensors to ``arrays``.
-
-        If several of the node's processes read different data, record the state as omitted, and return None.
-        """
-        if self._replicas > 1:
-            self.omit("random numbers", "each process of a node has its own")
-            return None
-        return encode_value(get_random_state(), "random", arrays)
+        return selected
 
     def _decode(self, saved: SavedState, node: str) -> dict[str, object]:
         """Return a remote checkpoint as Lightning would have loaded it from a file, and keep its random state.
@@ -221,10 +207,10 @@ class TrainerCheckpoint:
                 f"The remote checkpoint of {node} wasn't saved by Lightning.",
                 "Start the program that saved it, or use another node name.",
             )
-        checkpoint = cast("dict[str, object]", decode_value(trainer["checkpoint"], saved.arrays))
-        self._random_state = decode_value(trainer["random"], saved.arrays)
-        callbacks = cast("dict[str, dict[str, object]]", checkpoint["callbacks"])
-        callbacks.setdefault(NODE_STATE, {})["session"] = session
+        trainer_state = SavedState(saved.arrays, trainer)
+        checkpoint = load_value(trainer_state, "checkpoint")
+        self._random_state = load_value(trainer_state, "random")
+        checkpoint["callbacks"].setdefault(NODE_STATE, {})["session"] = session
         return {**checkpoint, IS_REMOTE: True}
 
 

@@ -13,8 +13,8 @@ import gradientmail_core as gm
 from gradientmail_core import events
 from gradientmail_core.algorithms import stored_precision
 from gradientmail_core.migrate import older_manifests
+from gradientmail_core.migrate.older_states import read_state
 from gradientmail_core.protocol.format_versions import FORMATS
-from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.tools.cli.main import run_command
 from tests.released import program, stored_fields
 from tests.released.stored_runs import EXPORTS, RUNS, TAPE, export, migrate, read_objects, unpack
@@ -94,7 +94,7 @@ def test_stored_run_is_exported_and_continued(commit, case, tmp_path, monkeypatc
 
 def test_state_in_an_old_checkpoint_file_is_loaded(tmp_path):
     mailbox = unpack(TAPE, "handoff", tmp_path)
-    state = decode_state(next(mailbox.glob("handoff/a/*/0000")).read_bytes()).plain["session"]
+    state = read_state(next(mailbox.glob("handoff/a/*/0000")).read_bytes()).plain["session"]
     migrate(mailbox)
     session = gm.Session(program.make_model("handoff"), mailbox=mailbox, node="a")
     session.load_state_dict(state)

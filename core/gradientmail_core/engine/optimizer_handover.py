@@ -28,16 +28,8 @@ from gradientmail_core.events import HandoverSkipped
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.parallel_transfers import PARALLEL_TRANSFERS
 from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES, digest
-from gradientmail_core.protocol.saved_state import Array, SavedState, decode_state, encode_state
-from gradientmail_core.protocol.strict_json import (
-    Count,
-    Rejected,
-    Sha256,
-    canonical_json,
-    convert,
-    load_object,
-    parse_or_reject,
-)
+from gradientmail_core.protocol.saved_state import Array, SavedState, StateReader, decode_state, encode_state
+from gradientmail_core.protocol.strict_json import Count, Rejected, Sha256, canonical_json, decode
 from gradientmail_core.utils.clock import read_device
 
 HANDOVERS = "handovers/"
@@ -228,7 +220,7 @@ class HandoverWriter:
         return f"{self._folder}{part.number:06d}"
 
 
-async def take_handover(host: Host, run: str) -> Handover | None:
+async def take_handover(host: Host, run: str, read: StateReader = decode_state) -> Handover | None:
     """Claim and download the state that a preempted node has left, and delete it from the mailbox.
 
     A handover of this node's own name comes first, and otherwise the newest one. A handover that can't be read is
@@ -246,7 +238,7 @@ async def take_handover(host: Host, run: str) -> Handover | None:
         claim = canonical_json({"node": host.node, "incarnation": host.incarnation, "nonce": host.new_nonce()})
         if not isinstance(await create_once(host.mailbox, host.clock, f"{folder}/claim", claim), Created):
             continue
-        handover = await _load_handover(host, run, record_key)
+        handover = await _load_handover(host, run, record_key, read)
         for key in (record_key, *(key for key in keys if key.startswith(f"{folder}/") and key != record_key)):
             await host.mailbox.delete(key)
         await host.mailbox.delete(f"{folder}/claim")
@@ -274,7 +266,7 @@ def find_free_handovers(keys: Iterable[str], node: str) -> list[str]:
     return sorted(free, key=lambda key: (parse_handover_key(key) == node, key.rpartition("/")[2], key), reverse=True)
 
 
-async def _load_handover(host: Host, run: str, key: str) -> Handover | Rejected:
+async def _load_handover(host: Host, run: str, key: str, read: StateReader) -> Handover | Rejected:
     """Download the handover whose record is at ``key``, or return why that record can't be used.
 
     Missing and damaged parts of the optimizer's state are left out.
@@ -282,20 +274,19 @@ async def _load_handover(host: Host, run: str, key: str) -> Handover | Rejected:
     body = await bounded_get(host.mailbox, key, MAX_RECORD_BYTES)
     if body is None:
         return Rejected("its record is missing")
-    record = parse_or_reject(lambda: _parse_record(body, run))
+    record = decode(body, _StoredRecord, MAX_RECORD_BYTES, format=FORMAT, run=run)
     if isinstance(record, Rejected):
         return Rejected(f"its record is invalid: {record.reason}")
-    parts, position = record
     arrays: dict[str, Array] = {}
     plain: dict[str, object] = {}
-    for part in parts:
-        content = await bounded_get(host.mailbox, f"{key.rpartition('/')[0]}/{part.number:06d}", part.size)
-        state = decode_state(content) if content is not None and digest(content) == part.digest else None
+    for number, size, expected in record.parts:
+        content = await bounded_get(host.mailbox, f"{key.rpartition('/')[0]}/{number:06d}", size)
+        state = read(content) if content is not None and digest(content) == expected else None
         if isinstance(state, SavedState):  # without a part, the optimizer starts fresh for some parameters
             arrays.update(state.arrays)
             plain.update(state.plain)
     step = int(key.rpartition("/")[2].removeprefix(RECORD))
-    return Handover(str(parse_handover_key(key)), step, SavedState(arrays, plain) if plain else None, position)
+    return Handover(str(parse_handover_key(key)), step, SavedState(arrays, plain) if plain else None, record.position)
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,13 +297,3 @@ class _StoredRecord:
         tuple[tuple[Count, Annotated[int, Meta(ge=0, le=MAX_BYTES)], Sha256], ...], Meta(max_length=MAX_PARTS)
     ]
     position: Mapping[str, object]
-
-
-def _parse_record(body: bytes, run: str) -> tuple[list[StoredPart], Mapping[str, object]]:
-    """Parse a handover's record into its parts and the position in the data.
-
-    Raises:
-        InvalidField: The record is malformed, or has another format or run id.
-    """
-    record = convert(load_object(body, MAX_RECORD_BYTES), _StoredRecord, format=FORMAT, run=run)
-    return [StoredPart(*part) for part in record.parts], record.position

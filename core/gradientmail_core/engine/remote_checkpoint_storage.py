@@ -20,7 +20,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import RemoteCheckpointSkipped
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES, digest
-from gradientmail_core.protocol.saved_state import SavedState, decode_state, encode_state
+from gradientmail_core.protocol.saved_state import SavedState, StateReader, decode_state, encode_state
 from gradientmail_core.protocol.strict_json import Rejected, Sha256, canonical_json, decode
 
 REMOTE_CHECKPOINTS = "checkpoints/"
@@ -99,7 +99,7 @@ class RemoteCheckpointStore:
         await self._delete_older(folder)
         return len(body)
 
-    async def load_newest(self) -> SavedState | None:
+    async def load_newest(self, read: StateReader = decode_state) -> SavedState | None:
         """Return the state of the newest complete checkpoint; None if there is none.
 
         Emits :class:`RemoteCheckpointSkipped` for newer checkpoints that are damaged or incomplete.
@@ -107,7 +107,7 @@ class RemoteCheckpointStore:
         skipped: dict[str, str] = {}
         newest: SavedState | None = None
         for folder in sorted({folder for folder, _ in await self._list_objects()}, reverse=True):
-            state = await self._load(folder)
+            state = await self._load(folder, read)
             if isinstance(state, SavedState):
                 newest = state
                 break
@@ -148,7 +148,7 @@ class RemoteCheckpointStore:
         for key in sorted(older, key=lambda key: not key.endswith("/record")):
             await self._host.mailbox.delete(key)
 
-    async def _load(self, folder: str) -> SavedState | Rejected:
+    async def _load(self, folder: str, read: StateReader) -> SavedState | Rejected:
         """Download and decode the checkpoint in ``folder``, or return why it is incomplete or damaged."""
         body = await bounded_get(self._host.mailbox, f"{folder}record", MAX_RECORD_BYTES)
         if body is None:
@@ -157,9 +157,9 @@ class RemoteCheckpointStore:
         if isinstance(record, Rejected):
             return Rejected(f"its record is invalid: {record.reason}")
         state = await self._read_parts(folder, record.size, record.parts)
-        return state if isinstance(state, Rejected) else decode_state(state)
+        return state if isinstance(state, Rejected) else read(state)
 
-    async def _read_parts(self, folder: str, size: int, digests: Sequence[str]) -> bytes | Rejected:
+    async def _read_parts(self, folder: str, size: int, digests: Sequence[str]) -> bytearray | Rejected:
         """Download and join a checkpoint's parts, or return why they don't match the expected digests and size."""
         body = bytearray()
         for index, expected in enumerate(digests):
@@ -169,4 +169,4 @@ class RemoteCheckpointStore:
             if digest(part) != expected:
                 return Rejected(f"its part {index:04d} is damaged")
             body += part
-        return bytes(body) if len(body) == size else Rejected("its size is not what its record names")
+        return body if len(body) == size else Rejected("its size is not what its record names")

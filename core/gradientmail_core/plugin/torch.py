@@ -47,13 +47,12 @@ from gradientmail_core.adapters.description.compared_configuration import descri
 from gradientmail_core.adapters.description.torch_description import describe_held_out
 from gradientmail_core.adapters.description.torch_fingerprint import fingerprint
 from gradientmail_core.adapters.file_claims import holding_file_lock
+from gradientmail_core.adapters.objects.packed_state import load_value, save_values, simplify
 from gradientmail_core.adapters.torch.checkpoint import (
     OptimizerState,
     Stateful,
     TorchCheckpoint,
     check_state_names,
-    decode_value,
-    encode_value,
     get_random_state,
     set_random_state,
     trainable_state_names,
@@ -125,7 +124,6 @@ __all__ = [
     "count_batches",
     "count_dataset",
     "count_halvings",
-    "decode_value",
     "describe_fixed_order",
     "describe_held_out",
     "describe_loader",
@@ -133,7 +131,6 @@ __all__ = [
     "describe_stop",
     "describe_tokenizer",
     "do_nothing",
-    "encode_value",
     "find_indexed",
     "find_last_periodic_steps",
     "find_length",
@@ -146,6 +143,7 @@ __all__ = [
     "holding_file_lock",
     "is_a",
     "is_shuffled",
+    "load_value",
     "make_clock",
     "make_elastic",
     "measure_batch",
@@ -162,6 +160,7 @@ __all__ = [
     "report_shortage",
     "resize_batches",
     "resume_node_name",
+    "save_values",
     "scale_loss",
     "seed_generator",
     "seed_of",
@@ -171,6 +170,7 @@ __all__ = [
     "set_random_state",
     "shift_batches",
     "shrink_batch",
+    "simplify",
     "slice_for_process",
     "trainable_state_names",
     "why_not_resizable",

@@ -1,29 +1,33 @@
-"""The format of a node's saved training state: numpy arrays and JSON values in one file.
+"""The format of a saved state: a safetensors file, with the values that are no arrays as JSON in its metadata.
 
-The file contains the length of a JSON header (8 bytes, little-endian), the header with the plain values and the name,
-dtype and shape of each array, and the arrays' data. Nothing is pickled, so loading a file never runs code.
+Nothing is pickled, so loading a file never runs code. The file is written and read like a payload, because the
+safetensors library would copy all of the data once more in each direction.
 """
 
 import json
-from collections.abc import Mapping
+import math
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, TypeAlias
+from typing import Any, Final, TypeAlias
 
+import msgspec
 import numpy as np
-from msgspec import Meta
 from numpy.typing import NDArray
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.strict_json import InvalidField, Rejected, convert, load_object, parse_or_reject
+from gradientmail_core.protocol.strict_json import Count, Rejected
+from gradientmail_core.tensors.payload import Body, Malformed, TensorEntry, encode_header, read_header
 
-MAX_HEADER_BYTES = 64 * 2**20
-MAX_DIMENSIONS = 32
-DTYPES = frozenset(
-    ("bool", "float16", "float32", "float64", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64")
-)
-
+MAX_HEADER_BYTES: Final = 100_000_000  # the limit of the safetensors format
+DTYPES: Final = {
+    "BOOL": "bool", "F16": "float16", "F32": "float32", "F64": "float64",
+    "I8": "int8", "I16": "int16", "I32": "int32", "I64": "int64",
+    "U8": "uint8", "U16": "uint16", "U32": "uint32", "U64": "uint64",
+}  # fmt: skip
+_CODES: Final = {name: code for code, name in DTYPES.items()}
 
 Array: TypeAlias = NDArray[np.generic]
+Packed: TypeAlias = NDArray[np.uint8]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,70 +38,71 @@ class SavedState:
     plain: Mapping[str, object] = field(default_factory=dict)
 
 
+StateReader: TypeAlias = Callable[[Body], SavedState | Rejected]
+""":func:`decode_state`, or a function of ``migrate`` that also reads the files of earlier releases."""
+
+
 @dataclass(frozen=True, slots=True)
-class _Header:
-    arrays: Annotated[tuple[object, ...], Meta(max_length=10**6)]
-    plain: Mapping[str, object]
+class _Entry:
+    dtype: str
+    shape: tuple[Count, ...]
+    data_offsets: tuple[Count, Count]
 
 
-def encode_state(state: SavedState) -> bytes:
-    """Serialize a node's training state to the bytes of one file: a JSON header, and the arrays' data.
+def view_as_bytes(array: Array) -> Packed:
+    """Return the bytes of an array's values. They are copied only if the array isn't contiguous."""
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8)
 
-    Raises :class:`ConfigurationError` if an array doesn't contain numbers, or a value can't be written as JSON.
+
+def encode_state(state: SavedState, read_bytes: Callable[[Any], Packed] = view_as_bytes) -> memoryview:
+    """Return the file of a saved state.
+
+    Args:
+        read_bytes: Returns the bytes of one of ``state.arrays``. With it, these may be a framework's tensors on any
+            device, which are stored as bytes. Only one at a time is in host memory beside the file.
+
+    Raises:
+        ConfigurationError: An array doesn't contain numbers, or a value can't be written as JSON.
     """
     entries = []
-    data = []
-    for name, array in sorted(state.arrays.items()):
-        contiguous = np.ascontiguousarray(array).reshape(array.shape)
-        if contiguous.dtype.name not in DTYPES:
-            raise ConfigurationError(
-                f"The array {name!r} has dtype {contiguous.dtype}.", "Save arrays of numbers only."
-            )
-        entries.append([name, contiguous.dtype.name, list(contiguous.shape)])
-        data.append(contiguous.tobytes())
+    end = 0
+    # The format allows no padding. So arrays whose size has a larger power of two come first, which aligns them all.
+    for name, array in sorted(state.arrays.items(), key=lambda pair: -(pair[1].nbytes & -pair[1].nbytes)):
+        dtype, shape = (array.dtype.name, array.shape) if isinstance(array, np.ndarray) else ("uint8", (array.nbytes,))
+        if dtype not in _CODES:
+            raise ConfigurationError(f"The array {name!r} has dtype {dtype}.", "Save arrays of numbers only.")
+        entries.append(TensorEntry(name, _CODES[dtype], shape, end, end + array.nbytes))
+        end += array.nbytes
     try:
-        header = json.dumps({"arrays": entries, "plain": state.plain}, allow_nan=False).encode()
+        header = encode_header(entries, {"plain": json.dumps(state.plain, separators=(",", ":"))})
     except (TypeError, ValueError) as problem:
         raise ConfigurationError(
             f"A value of the saved state can't be written as JSON: {problem}.",
             "Use numbers, text, lists and dictionaries.",
         ) from problem
-    return b"".join([len(header).to_bytes(8, "little"), header, *data])
+    file = np.empty(len(header) + end, np.uint8)
+    file[: len(header)] = np.frombuffer(header, np.uint8)
+    for entry in entries:
+        file[len(header) + entry.begin : len(header) + entry.end] = read_bytes(state.arrays[entry.name])
+    return file.data
 
 
-def decode_state(body: bytes) -> SavedState | Rejected:
-    """Parse a node's training state from the bytes that :func:`encode_state` wrote, or return why they are invalid."""
-    length = int.from_bytes(body[:8], "little")
-    if len(body) < 8 or length > min(len(body) - 8, MAX_HEADER_BYTES):
-        return Rejected("it is shorter than its header says")
-    return parse_or_reject(lambda: _decode_state(body[8 : 8 + length], memoryview(body)[8 + length :]))
-
-
-def _decode_state(header: bytes, data: memoryview) -> SavedState:
-    """Build a saved state from its JSON header and copies of the arrays in ``data``.
-
-    Raises :class:`InvalidField` if the header is invalid, or doesn't match the length of the data.
-    """
-    stored = convert(load_object(header, MAX_HEADER_BYTES), _Header)
+def decode_state(body: Body) -> SavedState | Rejected:
+    """Parse a result of :func:`encode_state`, or return why it is invalid. The arrays are views of ``body``."""
+    header = read_header(body, MAX_HEADER_BYTES)
+    if isinstance(header, Malformed):
+        return Rejected(header.reason)
+    data = np.frombuffer(body, np.uint8)[header.data_start :]
     arrays: dict[str, Array] = {}
-    start = 0
-    for entry in stored.arrays:
-        name, dtype, shape = _parse_entry(entry)
-        stop = start + dtype.itemsize * int(np.prod(shape, dtype=object))
-        if stop > len(data):  # checked before any memory is allocated for it
-            raise InvalidField("an array is longer than the file")
-        arrays[name] = np.frombuffer(data[start:stop], dtype).reshape(shape).copy()
-        start = stop
-    if start != len(data):
-        raise InvalidField("there is data after the last array")
-    return SavedState(arrays, stored.plain)
-
-
-def _parse_entry(entry: object) -> tuple[str, np.dtype[np.generic], tuple[int, ...]]:
-    """Parse an array's entry in the header as ``(name, dtype, shape)``, or raise :class:`InvalidField`."""
-    match entry:
-        case [str() as name, str() as dtype_name, [*shape]] if dtype_name in DTYPES:
-            sizes = tuple(size for size in shape if type(size) is int and size >= 0)
-            if len(sizes) == len(shape) <= MAX_DIMENSIONS:
-                return name, np.dtype(dtype_name), sizes
-    raise InvalidField("an array is not [name, dtype, shape]")
+    end = 0
+    try:
+        plain = msgspec.convert(json.loads(header.metadata["plain"]), dict[str, object])
+        for name, entry in msgspec.convert(header.tensors, dict[str, _Entry]).items():
+            begin = end
+            end += math.prod(entry.shape) * np.dtype(DTYPES[entry.dtype]).itemsize
+            if entry.data_offsets != (begin, end):
+                return Rejected("an array doesn't follow the one before it")
+            arrays[name] = data[begin:end].view(DTYPES[entry.dtype]).reshape(entry.shape)
+    except (msgspec.ValidationError, KeyError, ValueError, RecursionError) as problem:
+        return Rejected(f"its header doesn't describe its data ({problem!s:.200})")
+    return SavedState(arrays, plain) if end == len(data) else Rejected("there is data after the last array")

@@ -4,19 +4,18 @@ Frozen parameters are not saved: they are the same on every node, and the base m
 the adapter. All arrays are evaluated on the training thread, so that no other thread has to.
 """
 
-from collections.abc import Mapping
 from typing import Protocol
 
 import mlx.core as mx
-import numpy as np
 from mlx import nn
 from mlx.optimizers import Optimizer
 from mlx.utils import tree_flatten, tree_unflatten
 
 from gradientmail_core.adapters.mlx.parameter_selection import Tree, trainer_arrays
 from gradientmail_core.adapters.mlx.step_scaling import without_scaling
+from gradientmail_core.adapters.objects.packed_state import load_value, save_values
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.saved_state import Array, SavedState
+from gradientmail_core.protocol.saved_state import SavedState
 
 
 class PlainStateful(Protocol):
@@ -45,38 +44,43 @@ class MlxCheckpoint:
 
     def save(self) -> SavedState:
         """Return a copy of the module's, the optimizer's, the random generator's and the other state in host memory."""
-        arrays: dict[str, Array] = {}
-        bf16_keys: list[str] = []
-        for name, value in self._state_trees().items():
-            for path, array in _flatten(value):
-                key = f"{name}/{path}"
-                mx.eval(array)
-                if array.dtype == mx.bfloat16:
-                    bf16_keys.append(key)
-                arrays[key] = np.array(array.view(mx.uint16) if array.dtype == mx.bfloat16 else array)
-        others = {name: part.state_dict() for name, part in self._others.items()}
-        return SavedState(arrays, {"bf16": bf16_keys, "optimizer": self._optimizer_name(), "others": others})
+        optimizer: Tree = without_scaling(self._optimizer.state) if self._optimizer is not None else {}
+        return save_values(
+            {
+                "module": trainer_arrays(self._module),
+                "optimizer": dict(tree_flatten(optimizer)),
+                "optimizer_class": self._optimizer_name(),
+                "random": _random_state(),
+                "others": {name: part.state_dict() for name, part in self._others.items()},
+            }
+        )
 
     def load(self, state: SavedState) -> None:
         """Restore the module, the optimizer, the random generator and the other objects from a saved state.
 
         Raises :class:`ConfigurationError` if the state was saved by a different program, or with a different model.
         """
-        others = state.plain.get("others")
-        optimizer = state.plain.get("optimizer")
+        others = load_value(state, "others") if "others" in state.plain else None
+        optimizer = load_value(state, "optimizer_class") if "optimizer_class" in state.plain else None
         if not isinstance(others, dict) or others.keys() != self._others.keys() or optimizer != self._optimizer_name():
             raise ConfigurationError(
                 f"The remote checkpoint was saved by a different program, with the optimizer {optimizer} "
                 f"instead of {self._optimizer_name()} or with other objects.",
                 "Start the program that saved it, or use another node name.",
             )
-        self._check_names(state)
+        module = load_value(state, "module")
+        differing = sorted(module.keys() ^ trainer_arrays(self._module).keys())
+        if differing:
+            raise ConfigurationError(
+                f"The remote checkpoint was saved by a different model: {', '.join(differing[:5])} don't match.",
+                "Use the same model, or another node name.",
+            )
 
-        self._module.update(_read_tree(state, "module"))
+        self._module.update(_unflatten(module))
         if self._optimizer is not None:
-            self._optimizer.state = _read_tree(state, "optimizer")
-        for number, generator in enumerate(_random_state()):
-            generator[...] = _read_array(state, f"random/{number}")
+            self._optimizer.state = _unflatten(load_value(state, "optimizer"))
+        for generator, saved in zip(_random_state(), load_value(state, "random"), strict=True):
+            generator[...] = saved
         for name, part in self._others.items():
             part.load_state_dict(others[name])
         mx.eval(self._module.parameters(), _random_state())
@@ -85,25 +89,6 @@ class MlxCheckpoint:
         """Return the name of the optimizer's class; None without an optimizer."""
         return None if self._optimizer is None else type(self._optimizer).__name__
 
-    def _check_names(self, state: SavedState) -> None:
-        """Raise :class:`ConfigurationError` unless the saved state has the same array names as this module."""
-        names = {name.removeprefix("module/") for name in state.arrays if name.startswith("module/")}
-        differing = sorted(names ^ {path for path, _ in _flatten(self._state_trees()["module"])})
-        if differing:
-            raise ConfigurationError(
-                f"The remote checkpoint was saved by a different model: {', '.join(differing[:5])} don't match.",
-                "Use the same model, or another node name.",
-            )
-
-    def _state_trees(self) -> Mapping[str, Tree]:
-        """Return the nested arrays to save, under ``"module"``, ``"optimizer"`` and ``"random"``."""
-        state = without_scaling(self._optimizer.state) if self._optimizer is not None else {}
-        return {
-            "module": tree_unflatten(list(trainer_arrays(self._module).items())),
-            "optimizer": state,
-            "random": _random_state(),
-        }
-
 
 def _random_state() -> list[mx.array]:
     """Return the arrays that hold the state of MLX's global random generator."""
@@ -111,21 +96,6 @@ def _random_state() -> list[mx.array]:
     return list(state)
 
 
-def _flatten(tree: Tree) -> list[tuple[str, mx.array]]:
-    """Return the arrays in a tree with their paths."""
-    leaves: Tree = tree_flatten(tree)
-    return list(leaves)
-
-
-def _read_tree(state: SavedState, name: str) -> Tree:
-    """Rebuild the nested MLX arrays that were saved under ``name``, such as ``"module"``; ``{}`` if there are none."""
-    prefix = f"{name}/"
-    leaves = [(key.removeprefix(prefix), _read_array(state, key)) for key in state.arrays if key.startswith(prefix)]
-    return tree_unflatten(leaves) if leaves else {}
-
-
-def _read_array(state: SavedState, key: str) -> mx.array:
-    """Return the saved array with this key as an MLX array, in bf16 if it was saved from bf16."""
-    bf16_keys = state.plain.get("bf16")
-    array = mx.array(state.arrays[key])
-    return array.view(mx.bfloat16) if isinstance(bf16_keys, list) and key in bf16_keys else array
+def _unflatten(arrays: dict[str, mx.array]) -> Tree:
+    """Return the nested form of arrays that are named by their paths."""
+    return tree_unflatten(list(arrays.items())) if arrays else {}

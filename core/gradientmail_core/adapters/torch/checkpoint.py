@@ -4,28 +4,19 @@ Frozen parameters are not saved: they are the same on every node, and the base m
 the adapter. Nothing is pickled.
 """
 
-import math
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Protocol, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from gradientmail_core.adapters.description.torch_fingerprint import wraps_tensors
+from gradientmail_core.adapters.objects.packed_state import load_value, save_values
 from gradientmail_core.adapters.torch.deepspeed import is_managed
-from gradientmail_core.adapters.torch.device_copies import copy_to_host, overwrite
+from gradientmail_core.adapters.torch.device_copies import overwrite
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.saved_state import Array, SavedState
-
-_DTYPES = {
-    str(dtype).removeprefix("torch."): dtype
-    for dtype in (
-        torch.float32, torch.float64, torch.float16, torch.bfloat16,
-        torch.uint8, torch.uint32, torch.int8, torch.int16, torch.int32, torch.int64, torch.bool,
-    )
-}  # fmt: skip
+from gradientmail_core.protocol.saved_state import SavedState
 
 
 class Stateful(Protocol):
@@ -56,10 +47,8 @@ class TorchCheckpoint:
 
     def save(self) -> SavedState:
         """Return a copy of the module's, the optimizer's, the random generators' and the other state in host memory."""
-        arrays: dict[str, Array] = {}
-        plain = {name: encode_value(part.state_dict(), name, arrays) for name, part in self._parts.items()}
-        plain["random"] = encode_value(get_random_state(), "random", arrays)
-        return SavedState(arrays, plain)
+        states = {name: part.state_dict() for name, part in self._parts.items()}
+        return save_values(states | {"random": get_random_state()})
 
     def load(self, state: SavedState) -> None:
         """Restore the module, the optimizer, the random generators and the other objects from a saved state.
@@ -84,13 +73,13 @@ class TorchCheckpoint:
 
     def _load_parts(self, state: SavedState) -> None:
         """Load the saved state into each object and the random generators, after checking the optimizer."""
-        parts = {name: cast(dict[str, object], decode_value(state.plain[name], state.arrays)) for name in self._parts}
+        parts = {name: load_value(state, name) for name in self._parts}
         for name, part in self._parts.items():
             if isinstance(part, OptimizerState):
                 part.check_matches(parts[name])
         for name, part in self._parts.items():
             part.load_state_dict(parts[name])
-        set_random_state(decode_value(state.plain["random"], state.arrays))
+        set_random_state(load_value(state, "random"))
 
 
 class ModuleState:
@@ -210,103 +199,3 @@ def set_random_state(state: object) -> None:
         case {"python": tuple() as python, "numpy": tuple() as numpy}:
             random.setstate(python)
             np.random.set_state(numpy)
-
-
-def encode_value(value: object, path: str, arrays: dict[str, Array]) -> object:
-    """Return ``value`` as plain JSON, and add its tensors to ``arrays``.
-
-    ``path`` is the name of the value in ``arrays`` and in messages. Raises :class:`ConfigurationError` if it contains
-    anything but numbers, text, tensors, lists, tuples and dictionaries.
-    """
-    return encode_values({path: value}, arrays)[path]
-
-
-def encode_values(values: Mapping[str, object], arrays: dict[str, Array]) -> dict[str, object]:
-    """Return each of the ``values`` as plain JSON under its key, and add copies of their tensors to ``arrays``.
-
-    This needs fewer transfers from a device than calling :func:`encode_value` for each.
-    """
-    tensors: dict[str, Tensor] = {}
-    plain = {path: _encode(value, path, arrays, tensors) for path, value in values.items()}
-    for path, copy in copy_to_host(tensors).items():
-        arrays[path] = copy.reshape(-1).view(torch.uint8).numpy()
-    return plain
-
-
-def _encode(value: object, path: str, arrays: dict[str, Array], tensors: dict[str, Tensor]) -> object:
-    """Return ``value`` as plain JSON, in which tensors and numpy arrays are references to their paths.
-
-    Args:
-        path: The name of ``value``. Its items get ``path/key``.
-        arrays: Gets copies of the numpy arrays, and of dequantized tensors.
-        tensors: Gets the other tensors, which the caller copies to host memory together.
-
-    Raises:
-        ConfigurationError: If ``value`` contains a type that can't be saved.
-    """
-    match value:
-        case Tensor() if wraps_tensors(value):
-            if type(value).dequantize is Tensor.dequantize:
-                raise ConfigurationError(f"{path} is a {type(value).__name__}, which can't be saved.")
-            return encode_value(value.dequantize(), path, arrays)  # at once: together they might not fit the device
-        case Tensor():
-            name = str(value.dtype).removeprefix("torch.")
-            if name not in _DTYPES:
-                raise ConfigurationError(
-                    f"{path} is a tensor of {value.dtype}, which can't be saved.", "Convert it to another dtype."
-                )
-            tensors[path] = value
-            return {"tensor": path, "dtype": name, "shape": list(value.shape)}
-        case np.ndarray() if str(value.dtype) in _DTYPES:
-            arrays[path] = value.copy()
-            return {"array": path}
-        case Mapping():
-            return {
-                "dict": [
-                    [_check_key(key, path), _encode(item, f"{path}/{key}", arrays, tensors)]
-                    for key, item in value.items()
-                ]
-            }
-        case list() | tuple():
-            tag = "list" if isinstance(value, list) else "tuple"
-            return {tag: [_encode(item, f"{path}/{index}", arrays, tensors) for index, item in enumerate(value)]}
-        case float() if not math.isfinite(value):
-            return {"float": str(float(value))}
-        case None | bool() | int() | float() | str():
-            return value
-        case np.bool_() | np.integer() | np.floating():
-            return _encode(value.item(), path, arrays, tensors)
-        case _:
-            raise ConfigurationError(
-                f"{path} is a {type(value).__name__}, which can't be saved.",
-                "Use numbers, text, tensors, lists and dictionaries.",
-            )
-
-
-def _check_key(key: object, path: str) -> object:
-    """Return a dictionary's key unchanged. Raises :class:`ConfigurationError` unless it is text, a number or None."""
-    if key is None or isinstance(key, bool | int | float | str):
-        return key
-    raise ConfigurationError(
-        f"{path} has a key of type {type(key).__name__}, which can't be saved.", "Use text or numbers as keys."
-    )
-
-
-def decode_value(value: object, arrays: Mapping[str, Array]) -> object:
-    """Rebuild a value from the JSON that :func:`encode_value` has returned, with its tensors from ``arrays``."""
-    match value:
-        case {"tensor": path, "dtype": name, "shape": shape}:
-            raw = torch.from_numpy(np.ascontiguousarray(arrays[path]).copy())
-            return raw.view(_DTYPES[name]).reshape(shape)
-        case {"array": path}:
-            return arrays[path].copy()
-        case {"float": text}:
-            return float(text)
-        case {"dict": items}:
-            return {key: decode_value(item, arrays) for key, item in items}
-        case {"list": items}:
-            return [decode_value(item, arrays) for item in items]
-        case {"tuple": items}:
-            return tuple(decode_value(item, arrays) for item in items)
-        case _:
-            return value

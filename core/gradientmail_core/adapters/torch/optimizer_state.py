@@ -10,9 +10,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from gradientmail_core.adapters.torch.checkpoint import decode_value, encode_values, quantize_state
+from gradientmail_core.adapters.objects.packed_state import load_value, save_values
+from gradientmail_core.adapters.torch.checkpoint import quantize_state
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.saved_state import Array, SavedState
+from gradientmail_core.protocol.saved_state import SavedState
 
 _QUANTIZATION_KEYS: Final = ("qmap", "absmax")
 """With these, bitsandbytes names the tables and scales of its 8-bit state."""
@@ -39,17 +40,14 @@ def read_states(optimizers: Iterable[Optimizer], names: Mapping[Tensor, str], wa
     Raises:
         ConfigurationError: If a state contains a type that can't be saved.
     """
-    arrays: dict[str, Array] = {}
-    states: dict[str, object] = {}
-    class_names: dict[str, str] = {}
-    for optimizer in optimizers:
-        for parameter, state in list(optimizer.state.items()):
-            name = names.get(parameter)
-            if name in wanted:
-                states[str(name)] = dict(state)
-                class_names[str(name)] = type(optimizer).__name__
-    encoded = encode_values(states, arrays)
-    return SavedState(arrays, {name: [class_name, encoded[name]] for name, class_name in class_names.items()})
+    return save_values(
+        {
+            names[parameter]: [type(optimizer).__name__, dict(state)]
+            for optimizer in optimizers
+            for parameter, state in list(optimizer.state.items())
+            if names.get(parameter) in wanted
+        }
+    )
 
 
 def write_states(optimizers: Sequence[Optimizer], names: Mapping[Tensor, str], saved: SavedState) -> None:
@@ -98,21 +96,18 @@ def _collect_states(optimizer: Optimizer, names: Mapping[Tensor, str], saved: Sa
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     states: dict[int, object] = {}
     for index, parameter in enumerate(parameters):
-        match saved.plain.get(names.get(parameter, "")):
-            case None:
-                continue
-            case [str() as saved_class, encoded]:
-                state = cast("dict[str, Any]", decode_value(encoded, saved.arrays))
-                own_class = type(optimizer).__name__
-                if saved_class != own_class:
-                    raise ConfigurationError(f"It belongs to {saved_class}, and this node trains with {own_class}.")
-                if not all(
-                    _fits(value, parameter)
-                    for key, value in state.items()
-                    if not str(key).startswith(_QUANTIZATION_KEYS)
-                ):
-                    raise ConfigurationError(f"It doesn't have the shape of {names[parameter]}.")
-                states[index] = state
+        if names.get(parameter) not in saved.plain:
+            continue
+        try:
+            saved_class, state = load_value(saved, names[parameter])
+        except ValueError as error:
+            raise ConfigurationError(f"It is damaged: {error}.") from None
+        own_class = type(optimizer).__name__
+        if saved_class != own_class:
+            raise ConfigurationError(f"It belongs to {saved_class}, and this node trains with {own_class}.")
+        if not all(_fits(value, parameter) or str(key).startswith(_QUANTIZATION_KEYS) for key, value in state.items()):
+            raise ConfigurationError(f"It doesn't have the shape of {names[parameter]}.")
+        states[index] = state
     return states
 
 

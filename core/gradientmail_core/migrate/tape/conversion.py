@@ -25,6 +25,7 @@ from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.inspect.history import PARALLEL_READS
 from gradientmail_core.inspect.run_reader import find_node_activity, list_objects, read_run
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.migrate.older_states import read_state, upgrade_checkpoint
 from gradientmail_core.migrate.tape.converted_mailbox import CONVERTED_FOLDER, has_converted_run
 from gradientmail_core.migrate.tape.tape_view import TapeView, find_old_key, view_tape_run
 from gradientmail_core.migrate.tape.translation import (
@@ -321,13 +322,14 @@ async def _convert_checkpoints(
     for node in sorted({key.node for key in keys if key is not None}):
         progress(f"converting the remote checkpoint of {node}")
         reader = replace(source, node=node, emit=lambda event: warnings.append(f"Warning: {event}."))
-        old = await RemoteCheckpointStore(reader, found.manifest.run).load_newest()
+        old = await RemoteCheckpointStore(reader, found.manifest.run).load_newest(read_state)
         if old is None:
             continue
         session = old.plain.get("session")
         if isinstance(session, dict):
             session = remap_session_commits(translate_session_state(session), moved)
         plain = {"trainer": translate_trainer_state(old.plain.get("trainer")), "session": session}
-        await RemoteCheckpointStore(replace(target, node=node), found.manifest.run).save(SavedState(old.arrays, plain))
+        state = upgrade_checkpoint(SavedState(old.arrays, plain))
+        await RemoteCheckpointStore(replace(target, node=node), found.manifest.run).save(state)
         converted.append(node)
     return tuple(converted), warnings

@@ -24,6 +24,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.migrate.older_manifests import read_older_manifest
+from gradientmail_core.migrate.older_states import read_checkpoint
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.migrate.tape.tape_view import read_any_layout
 from gradientmail_core.protocol.buffer_records import read_buffers
@@ -210,7 +211,9 @@ def download_remote_checkpoint(
     node, _ = name_node(node, secret)
     with open_read_only(resolve_mailbox(mailbox), node, callbacks, secret) as (loop, host):
         found = loop.run(find_run(host))
-        return loop.run(RemoteCheckpointStore(host, found.manifest.run).load_newest()) if found is not None else None
+        if found is None:
+            return None
+        return loop.run(RemoteCheckpointStore(host, found.manifest.run).load_newest(read_checkpoint))
 
 
 def _log_for_reader(event: Event) -> None:

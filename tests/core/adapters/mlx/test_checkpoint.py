@@ -14,6 +14,7 @@ import mlx.optimizers as optim
 from mlx.utils import tree_flatten
 
 from gradientmail_core.adapters.mlx.checkpoint import MlxCheckpoint
+from gradientmail_core.adapters.objects.packed_state import load_value
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import SavedState, decode_state, encode_state
 
@@ -84,9 +85,7 @@ def test_frozen_parameters_are_not_saved() -> None:
         layers: Any = one
         layers.layers[1].unfreeze()
     kept, before = MlxCheckpoint(module).save(), flat(other)
-    assert sorted(name for name in kept.arrays if name.startswith("module/")) == [
-        "module/layers.1.bias", "module/layers.1.weight",
-    ]  # fmt: skip
+    assert sorted(load_value(kept, "module")) == ["layers.1.bias", "layers.1.weight"]
     MlxCheckpoint(other).load(kept)
     assert np.array_equal(flat(other)["layers.0.weight"], before["layers.0.weight"])
     assert np.array_equal(flat(other)["layers.1.weight"], flat(module)["layers.1.weight"])

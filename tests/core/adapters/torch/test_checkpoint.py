@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from gradientmail_core.adapters.objects.packed_state import load_value
 from gradientmail_core.adapters.torch.checkpoint import TorchCheckpoint
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import SavedState, decode_state, encode_state
@@ -123,7 +124,7 @@ def test_frozen_parameters_are_not_saved() -> None:
     for one in (module, other):
         one[0].requires_grad_(False)
     kept, before = TorchCheckpoint(torch.nn.Sequential(*module)).save(), other[0].weight.clone()
-    assert not [name for name in kept.arrays if "0.weight" in name]
+    assert not [name for name in load_value(kept, "module") if "0.weight" in name]
     TorchCheckpoint(torch.nn.Sequential(*other)).load(encode_and_decode(kept))
     assert torch.equal(other[0].weight, before) and torch.equal(other[1].weight, module[1].weight)
     other[0].requires_grad_(True)

@@ -13,6 +13,7 @@ from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointS
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.migrate.older_manifests import read_older_manifest
+from gradientmail_core.migrate.older_states import read_state
 from gradientmail_core.migrate.tape.conversion import convert_run
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.migrate.tape.tape_view import view_tape_run
@@ -118,9 +119,9 @@ async def test_can_be_interrupted_at_every_write(clock, old):
 async def test_step_is_kept_and_checkpoints_name_the_new_commits(clock, old, late_by):
     objects = old("handoff")
     host = await make_host(clock, objects)
-    saved = await RemoteCheckpointStore(
-        replace(host, node="a", mailbox=await view(host)), run_of(objects)
-    ).load_newest()
+    saved = await RemoteCheckpointStore(replace(host, node="a", mailbox=await view(host)), run_of(objects)).load_newest(
+        read_state
+    )
     keys = [find_newest(objects, fragment) for fragment in range(2)]
     step = max(json.loads(objects[key])["newest_step"] for key in keys) + late_by
     for key, counters in zip(keys, saved.plain["session"]["tracks"], strict=True):
@@ -140,7 +141,7 @@ async def test_step_is_kept_and_checkpoints_name_the_new_commits(clock, old, lat
     state = await RemoteCheckpointStore(converted, run_of(objects)).load_newest()
     counters = [(each["version"], each["record_digest"]) for each in state.plain["session"]["counters"]]
     assert counters == [(latest.version, latest.digest) for latest in commits]
-    assert all((state.arrays[name] == array).all() for name, array in saved.arrays.items())
+    assert sorted(map(bytes, state.arrays.values())) == sorted(map(bytes, saved.arrays.values()))
 
 
 async def view(host):

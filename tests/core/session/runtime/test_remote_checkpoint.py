@@ -115,7 +115,7 @@ def test_omitted_parts_are_reported_once() -> None:
 
         def save(self) -> SavedState:
             self.saves += 1
-            return SavedState({}, {"no number": float("nan")})
+            return SavedState({}, {"no JSON": object()})
 
     events, failed = list[gm.Event](), threading.Event()
 
