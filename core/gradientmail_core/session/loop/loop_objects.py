@@ -18,6 +18,7 @@ from gradientmail_core.adapters.objects.packed_state import Packed
 from gradientmail_core.adapters.objects.script_object import ScriptObject
 from gradientmail_core.events import logger
 from gradientmail_core.job.object_store import NAME, ObjectStore, name_state
+from gradientmail_core.migrate.older_states import upgrade_object
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.session.driver.driver import Driver
@@ -195,7 +196,7 @@ class LoopObjects:
             entry = entries.get(name)
             if entry is not None and not _are_same(entry, own[name]):
                 try:
-                    script_object.load(self._fetch(str(entry), states[name] if states else None))
+                    script_object.load(upgrade_object(self._fetch(str(entry), states[name] if states else None)))
                 except ValueError as error:
                     is_complete = False
                     self._warn_once(name, str(error))
