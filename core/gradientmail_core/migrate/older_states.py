@@ -63,9 +63,10 @@ def read_handover_part(body: Body) -> SavedState | Rejected:
 
 def upgrade_checkpoint(old: SavedState) -> SavedState:
     """Return a remote checkpoint with the trainer's part in today's form. The state of a script's own class stays."""
-    match old.plain.get("trainer"):
-        case {"random": _, "module": {"dict": _}} | {"random": _, "checkpoint": {"dict": _}} as values:  # PyTorch
-            trainer = _upgrade(old, values)
+    stored: Any = old.plain.get("trainer")
+    match stored:
+        case {"random": _, "module": {"dict": _}} | {"random": _, "checkpoint": {"dict": _}}:  # PyTorch
+            trainer = _upgrade(old, stored)
         case {"bf16": list(bf16_names), "optimizer": optimizer, "others": others}:  # MLX
             rows: dict[str, list[Any]] = {"module": [], "optimizer": [], "random": []}
             for name, array in old.arrays.items():

@@ -64,10 +64,11 @@ def encode_state(state: SavedState, read_bytes: Callable[[Any], Packed] = view_a
     Raises:
         ConfigurationError: An array doesn't contain numbers, or a value can't be written as JSON.
     """
+    arrays: Mapping[str, Any] = state.arrays
     entries = []
     end = 0
     # The format allows no padding. So arrays whose size has a larger power of two come first, which aligns them all.
-    for name, array in sorted(state.arrays.items(), key=lambda pair: -(pair[1].nbytes & -pair[1].nbytes)):
+    for name, array in sorted(arrays.items(), key=lambda pair: -(pair[1].nbytes & -pair[1].nbytes)):
         dtype, shape = (array.dtype.name, array.shape) if isinstance(array, np.ndarray) else ("uint8", (array.nbytes,))
         if dtype not in _CODES:
             raise ConfigurationError(f"The array {name!r} has dtype {dtype}.", "Save arrays of numbers only.")
@@ -83,7 +84,7 @@ def encode_state(state: SavedState, read_bytes: Callable[[Any], Packed] = view_a
     file = np.empty(len(header) + end, np.uint8)
     file[: len(header)] = np.frombuffer(header, np.uint8)
     for entry in entries:
-        file[len(header) + entry.begin : len(header) + entry.end] = read_bytes(state.arrays[entry.name])
+        file[len(header) + entry.begin : len(header) + entry.end] = read_bytes(arrays[entry.name])
     return file.data
 
 
