@@ -273,7 +273,7 @@ def _make_diloco_targets(written: Mapping[str, bytes]) -> list[Target]:
         Target("heartbeat", parse_framework, (b'{"framework":"lightning"}',)),
         Target("work unit", lambda body: parse_unit_record(body, run.id), (UnitRecord(run.id, "a", "0f", 3).encode(),)),
         Target("session state", parse_state, (checkpoint,)),
-        Target("remote checkpoint", decode_state, (state,)),
+        Target("remote checkpoint", decode_state, (bytes(state),)),
     ]
 
 
