@@ -212,7 +212,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
             self._run.mode.on_epoch_end()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object) -> None:
-        """Report the training loss to ``gradientmail status``, and add the run's metrics to the trainer's logs."""
+        """Add the run's metrics to the trainer's logs."""
         logs = kwargs.get("logs")
         if isinstance(logs, MutableMapping):
             self._run.metrics.on_log(logs, state)

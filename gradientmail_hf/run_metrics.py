@@ -1,21 +1,16 @@
-"""Adds the run's metrics to a ``Trainer``'s logs and progress bar, and reports the trainer's logs to the run."""
+"""Adds the run's metrics to a ``Trainer``'s logs and progress bar."""
 
 from collections.abc import MutableMapping
-from typing import Any, Final
+from typing import Any
 
 from transformers import Trainer, TrainerState
 
 from gradientmail_core import Session
 from gradientmail_core.plugin import METRIC_PREFIX, PROGRESS_BAR_METRICS, Training
 
-_TOTALS: Final = ("epoch", "num_tokens", "num_input_tokens_seen", "train_runtime")
-"""These logs count from the start, so a mean of all machines would say nothing."""
-
 
 class RunMetrics:
     """Shows the run's metrics, such as its round and its number of nodes, in a trainer's logs and progress bar.
-
-    It also reports the trainer's loss and other logged numbers to ``gradientmail status``.
 
     Attributes:
         awaits_summary: Whether the node has left, and the trainer is still to log its summary of the training. That
@@ -37,14 +32,10 @@ class RunMetrics:
         self.awaits_summary = True
 
     def on_log(self, logs: MutableMapping[str, Any], state: TrainerState) -> None:
-        """Report a training log to the run, and add the run's metrics to ``logs`` and to the log history.
+        """Add the run's metrics to a training log or to the final summary, and to the log history.
 
-        The final summary only gets the metrics. The logs of evaluations stay as they are.
+        The logs of evaluations stay as they are.
         """
-        if "loss" in logs and self._training.node is not None:
-            means = {name: value for name, value in logs.items() if name not in _TOTALS}
-            self._training.report_numbers(means, state.global_step)
-
         if "loss" in logs or self.awaits_summary:
             metrics = {METRIC_PREFIX + name: value for name, value in self._refresh().items()}
             logs.update(metrics)

@@ -9,7 +9,7 @@ import torch
 from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_callback import ExportableState
 
-from gradientmail_core.plugin import END, Entry, SharedLog, Value, is_amount, is_storable
+from gradientmail_core.plugin import END, METRIC_PREFIX, Entry, SharedLog, Value, is_amount, is_storable
 from gradientmail_core.plugin.torch import LateCopy, find_tracker_run, replacing
 from gradientmail_hf.internals import TRAINED_TOKENS, restart_token_speed
 from gradientmail_hf.script_hooks import find_loggers, is_script_logger
@@ -18,6 +18,8 @@ _TRAINING: Final = "Trainer "
 _EVALUATION: Final = "Trainer's evaluation "
 """The beginnings of the labels. The name of a log's first value follows."""
 _TRAINING_LOG: Final = f"{_TRAINING}loss"
+_COUNTERS: Final = ("epoch", "num_tokens", "num_input_tokens_seen", "train_runtime")
+"""These logs count from the start, so a curve of their means would say nothing."""
 
 # The names of the job's totals.
 _LOSS: Final = "loss"
@@ -186,6 +188,13 @@ class TrainerLog(SharedLog):
                 self._last_log = values
                 self._last_total_names = totals
         return control
+
+    def pick_curves(self, values: Mapping[str, Value]) -> dict[str, float]:
+        """Return the trainer's own means in a log of the training, such as the loss and the reward."""
+        if "loss" not in values:
+            return {}
+        names = (name for name in values if name not in _COUNTERS and not name.startswith(METRIC_PREFIX))
+        return {name: value for name in names if is_amount(value := values[name])}
 
     def pass_summary(self, event: Event, logs: dict[str, Any]) -> object:
         """Put the job's numbers into the trainer's summary of the training, and give it to the callbacks."""

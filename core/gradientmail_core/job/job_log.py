@@ -1,8 +1,9 @@
 """Exchanges a node's logs with those of the job's other nodes, in the background."""
 
 import asyncio
+import math
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -23,6 +24,7 @@ from gradientmail_core.protocol.log_reports import (
     parse_report,
     report_key,
 )
+from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.strict_json import MAX_COUNT, Rejected
 from gradientmail_core.utils.clock import DeadlineExceeded
@@ -37,10 +39,15 @@ LAST_WAIT_SECONDS: Final = 2.0
 """The longest wait for the others' last logs. All get the last merge at about the same time."""
 STORE_SECONDS: Final = 5.0
 """How long a node that leaves gives the store for its last report."""
+CURVES_SECONDS: Final = 60.0
+"""The least time between two writes of the curves. They then cost a fraction of the requests that heartbeats do."""
 
 
 class JobLog:
     """Reports this node's logs and counts to the run now and then, and collects the entries of the job's log.
+
+    It also stores a summary of its logs as curves. ``gradientmail status`` reads these, because a day of training has
+    thousands of reports for each node.
 
     All methods run on the engine thread.
 
@@ -71,6 +78,9 @@ class JobLog:
         self._has_left = False
         self._earlier_positions: deque[tuple[float, int]] = deque()
         self._overdue_position = 0
+        self._curves = LoggedNumbers()
+        self._stored_curves = self._curves
+        self._curves_stored_at = -math.inf
 
         # What its trainer has yet to get.
         self._taken = 0
@@ -120,6 +130,11 @@ class JobLog:
             else:
                 self._counts.append(count)
 
+    def add_to_curves(self, log: NodeLog, numbers: Mapping[str, float], steps: int) -> None:
+        """Add some ``numbers`` of a log to the curves of a job with ``steps``, unless it covers no own step."""
+        if numbers and log.weight:
+            self._curves = self._curves.add(numbers, log.position, steps, log.weight)
+
     def take_entries(self, position: int) -> list[Entry]:
         """Return the entries up to ``position`` that the trainer hasn't got yet."""
         waiting = self._held + self._drop_shown(self._history.entries[self._taken :])
@@ -164,6 +179,7 @@ class JobLog:
                 await self._exchange()
             self._overdue_position = self._position
             await self._exchange()
+            await self._store_curves()
 
         try:
             await clock.within(LAST_WAIT_SECONDS + STORE_SECONDS, close_all())
@@ -182,6 +198,17 @@ class JobLog:
             while self._earlier_positions[0][0] < clock.now() - PATIENCE_SECONDS:
                 _, self._overdue_position = self._earlier_positions.popleft()
             await self._try_exchange()
+            if clock.now() >= self._curves_stored_at + CURVES_SECONDS:
+                await self._store_curves()
+
+    async def _store_curves(self) -> None:
+        """Store the curves if they have changed. If the store fails, the next call makes up for it."""
+        async with self._lock:
+            if (curves := self._curves) is not self._stored_curves:
+                with suppress(MailboxError):
+                    await self._host.mailbox.put(LOGS + self._host.incarnation, curves.encode())
+                    self._stored_curves = curves
+                    self._curves_stored_at = self._host.clock.now()
 
     async def _try_exchange(self) -> None:
         """Report and read. If the store fails, the next exchange makes up for it; the training doesn't need this."""

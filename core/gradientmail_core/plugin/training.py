@@ -16,7 +16,6 @@ Special cases (Separate steps):
 
 import math
 import os
-from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -508,19 +507,6 @@ class Training:
         """If the job is over, give the trainer the rest of its log now, and not only when the node leaves."""
         if (job := self.job) is not None and _is_over(job.driver):
             self._conclude_log(job)
-
-    def report_numbers(self, logs: Mapping[str, object], step: int) -> None:
-        """Show the numbers that the trainer logs in ``gradientmail status``. Only has an effect on rank 0 of a job.
-
-        Args:
-            logs: Means such as the loss, by name. Values that aren't numbers are left out.
-            step: The step after which they are logged.
-        """
-        participant = self.node.participant if self.node is not None else None
-        if self.job is not None and participant is not None and participant.is_joined:
-            job = participant.get_job()
-            numbers = {name: float(value) for name, value in logs.items() if isinstance(value, int | float)}
-            job.call(lambda: job.numbers.add(numbers, step, job.share.job.steps, job.share.trained))
 
     def step_noise(self) -> AbstractContextManager[object]:
         """Return a context for the forward pass, in which Python and NumPy draw different numbers in each step.

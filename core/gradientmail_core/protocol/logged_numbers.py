@@ -1,4 +1,4 @@
-"""The numbers that a trainer logs for its own steps, such as GRPO's reward. Together they give the job's curves.
+"""The summary of a process's logs, such as GRPO's reward. Together these give the curves of ``status``.
 
 Overwritten by its process::
 

@@ -13,6 +13,7 @@ from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.log_reports import MAX_ITEMS, REPORTS, Count, NodeLog, Report, parse_report, report_key
+from gradientmail_core.protocol.logged_numbers import LOGS, merge_curves, parse_numbers
 from gradientmail_core.protocol.strict_json import Rejected
 from tests.simulator.virtual_time import VirtualClock
 
@@ -98,6 +99,19 @@ async def test_all_get_the_mean_and_a_common_tracker_gets_it_once(nodes):
     unwritten = first.take_unwritten()
     assert unwritten["aa"] == sorted(unwritten["cc"] + second.take_unwritten()["cc"]) == entries
     assert len(await list_all(nodes.mailbox, REPORTS)) < 120
+
+
+async def test_curves_are_stored_each_minute_and_at_the_end(nodes):
+    async def read_curve():
+        return merge_curves([parse_numbers(bytes(await nodes.mailbox.get(f"{LOGS}a")))])["loss"]
+
+    log = await nodes.join("a")
+    for position, weight, seconds in ((1, 1, 2), (2, 1, 30), (3, 0, 0)):
+        log.add_to_curves(NodeLog(position, "log", {}, weight), {"loss": position / 2}, 3)
+        await asyncio.sleep(seconds)
+        assert await read_curve() == ((1, 0.5),)
+    await log.leave(is_last=True)
+    assert await read_curve() == ((1, 0.5), (2, 1.0))
 
 
 async def test_stuck_node_only_delays_entries(nodes):

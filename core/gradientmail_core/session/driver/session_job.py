@@ -15,7 +15,6 @@ from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.job_log import JobLog
 from gradientmail_core.job.newcomers import Newcomers
-from gradientmail_core.job.number_log import NumberLog
 from gradientmail_core.job.object_store import ObjectStore
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
@@ -142,7 +141,6 @@ class SessionJob:
             lambda work: joined.waiting.loop.call_soon(lambda: engine.add_background_task(work)),
             lambda: self._claims.is_resting,
         )
-        self.numbers = NumberLog(engine.host, engine.add_background_task)
         nodes = self._nodes
         overtaken = self._claims.others.overtaken
         self.log = JobLog(

@@ -49,7 +49,7 @@ class SharedLog(ABC):
     met another one logs directly, as without a run.
 
     ``Training`` calls :meth:`open`, :meth:`exchange`, :meth:`hurry` and :meth:`conclude`, which are collective. All
-    methods run on the training thread.
+    methods but :meth:`pick_curves` run on the training thread.
 
     Attributes:
         first_step: The step after which the job begins: 0, or that of a checkpoint.
@@ -87,6 +87,10 @@ class SharedLog(ABC):
 
     def write(self, tracker: str, entries: Sequence[Entry]) -> None:  # noqa: B027  # not every trainer has such trackers
         """Write entries to a run of :meth:`list_trackers`. No other node gets them for it. Called on rank 0 only."""
+
+    def pick_curves(self, values: Mapping[str, Value]) -> Mapping[str, float]:
+        """Return the logged ``values`` that ``gradientmail status`` shows as curves. Called on rank 0 only."""
+        return {}
 
     def read_totals(self) -> Mapping[str, float]:
         """Return the totals that the trainer has from its checkpoint, by name."""
@@ -229,6 +233,8 @@ class SharedLog(ABC):
 
     def _hand_over(self, leader: SessionJob) -> None:
         """On rank 0's engine thread, pass on the new logs and counts."""
+        for log in self._logs:
+            leader.log.add_to_curves(log, self.pick_curves(log.values), self._steps)
         leader.log.add(self._logs, self._counts, self._position, self._steps // COUNTS_PER_JOB)
         self._logs = []
         self._counts = []
