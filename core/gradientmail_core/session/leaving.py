@@ -107,7 +107,6 @@ def _compare_endings(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
             if any(replace(ending, node=own_ending.node) == own_ending for ending in stored):
                 return stored
         await host.mailbox.put(own_ending.key, canonical_json(own_ending))
-        await job.numbers.store()
         return await read_endings(host.mailbox, step)
 
     try:
