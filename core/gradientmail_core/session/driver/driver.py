@@ -199,13 +199,7 @@ class Driver:
         """Small values of the script that the run keeps for nodes that join later, such as the best score."""
         self.step_rates = StepRates(adapter)
         """Scales the learning rates of this process's optimizers during a step."""
-        self.data = JobData(
-            lambda work: on_leader(lambda leader: work(leader.data)),
-            plan.source,
-            self.upcoming,
-            plan.position,
-            own_order=self._own_order,
-        )
+        self.data = JobData(on_leader, plan.source, self.upcoming, plan.position, own_order=self._own_order)
         """Reads each step's batches, and lets the nodes agree on values."""
 
         # Compare this trainer and its data with those of the job's first node.
@@ -226,9 +220,10 @@ class Driver:
         def open_share(leader: SessionJob) -> None:
             """Join the job on rank 0."""
             self.step_rates = leader.step_rates  # rank 0 shares its session's
-            leader.keep_models(saving)
+            leader.evaluations.models.saving = saving
             leader.open(stored_job, earlier, plan.position, intervals)
-            leader.expect_reading(self.data.depth, plan.block_steps)
+            leader.share.expect_prefetching(self.data.depth)
+            leader.share.expect_blocks(plan.block_steps)
 
         self._ask(open_share)
         is_resumed = plan.position > 0 or plan.is_restored
@@ -282,7 +277,13 @@ class Driver:
         """
         self._follows = True
         self.position = self._resumed_at
-        self._ask(lambda leader: leader.follow_all_steps(self._resumed_at, is_founder=is_founder))
+
+        def follow(leader: SessionJob) -> None:
+            leader.share.follows = True
+            if is_founder:
+                leader.share.rewind_to_job_start(self._resumed_at)
+
+        self._ask(follow)
 
     def turns(self) -> Iterator[Train | Follow | Jump]:
         """Yield the results of :meth:`next_turn` until the job ends. ``End`` itself isn't yielded."""
@@ -358,7 +359,7 @@ class Driver:
                     evaluator.resumed_at = self._resumed_at
                 self._callbacks.restore(evaluator.resumed_at, self.stop_step or self.position)
             if evaluator.processes == 1:  # reading a state may need all of them
-                self._on_leader(lambda leader: leader.call_on_leave(self._store_last_states))
+                self._on_leader(lambda leader: setattr(leader, "leave_state", self._store_last_states))
 
     def _store_states_if_due(self) -> None:
         """Store the callbacks' states in the run after the node's first step, and each evaluation, save and epoch.

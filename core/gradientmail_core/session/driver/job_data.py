@@ -3,7 +3,7 @@
 import itertools
 import json
 import os
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import asdict
 from typing import Any, cast
@@ -14,15 +14,12 @@ from gradientmail_core.adapters.data.random_states import (
     list_model_generators,
     list_python_generators,
 )
-from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import StepAgreed, logger
-from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.shard_division import Readers
-from gradientmail_core.job.shard_log import STEPS_AHEAD, ShardLog
-from gradientmail_core.job.share import JobShare
+from gradientmail_core.job.shard_log import STEPS_AHEAD
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES, description_key, parse_description
 from gradientmail_core.protocol.job_records import Job, assignment_key
@@ -34,135 +31,53 @@ from gradientmail_core.protocol.step_shape import STEP, StepShape, check_step
 from gradientmail_core.protocol.trainer_profile import MLX, PYTORCH
 from gradientmail_core.script_hosts.lead import read_lead
 from gradientmail_core.script_hosts.reports import report
+from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.runtime.environment_variables import read_switch
-from gradientmail_core.session.runtime.training_thread import Waiting
 from gradientmail_core.utils.launch_environment import CONTINUE_PREVIOUS
 from gradientmail_core.utils.polling import PAID
 
 
 async def has_older_job(host: Host) -> bool:
     """Return whether the run has a job from an earlier release, which didn't store a step's batch shape."""
-    has_job = await bounded_get(host.mailbox, assignment_key(0), MAX_RECORD_BYTES) is not None
-    return has_job and not await agree_on_bytes(host.mailbox, host.clock, STEP, b"")
+    return await _has_job(host) and not await agree_on_bytes(host.mailbox, host.clock, STEP, b"")
 
 
-class NodeData:
-    """Answers the data source's questions about a shared job on rank 0, the only process that reaches the mailbox.
+async def _has_job(host: Host) -> bool:
+    """Return whether some node has begun the run's job, by writing its first assignment of steps."""
+    return await bounded_get(host.mailbox, assignment_key(0), MAX_RECORD_BYTES) is not None
 
-    :class:`JobData` calls it on the training thread, and sends the answers to the other processes.
 
-    Args:
-        wait_for: Runs a coroutine on the engine thread, and returns its result.
-        wait_for_news: Waits a moment for merges, and loads them.
-    """
+async def _find_creator_framework(leader: SessionJob) -> str | None:
+    body = await bounded_get(leader.host.mailbox, description_key(leader.run_id), MAX_DESCRIPTION_BYTES)
+    description = parse_description(body) if body else None
+    if description is None:
+        return None
+    return MLX if description.is_mlx else PYTORCH
 
-    def __init__(
-        self,
-        engine: Node,
-        share: JobShare,
-        claims: JobClaims,
-        waiting: Waiting,
-        wait_for: Callable[[Coroutine[object, None, Any]], Any],
-        wait_for_news: Callable[[], None],
-    ) -> None:
-        self._engine = engine
-        self._host = engine.host
-        self._share = share
-        self._claims = claims
-        self._waiting = waiting
-        self._wait_for = wait_for
-        self._wait_for_news = wait_for_news
-        self._shards = ShardLog(self._host.mailbox, self._host.clock, engine.add_background_task)
 
-    def agree(self, name: str, proposal: bytes, *, compresses: bool = True) -> bytes:
-        """Propose bytes under ``name``, and return those that the first node has proposed.
+async def _deal(leader: SessionJob, requests: Sequence[Request]) -> list[Any]:
+    """Assign samples of a sharded stream to the node's next steps. Return ``JobData.deal``'s result as plain values."""
+    claims = leader.claims
+    steps = list(itertools.islice(itertools.chain(leader.share.upcoming, claims.reserve), STEPS_AHEAD))
+    present = leader.nodes.present_nodes() | {holder.node for holder in claims.assignment.holders}
+    training = max(len(leader.nodes.live_trainers()), len(claims.find_capacity().others) + 1)
+    readers = Readers(leader.host.node, present, training)
+    divisions = await leader.shards.deal(requests, readers, steps, leader.share.done)
+    return [(division.steps[steps[0]], list(division.find_unmerged().items())) for division in divisions]
 
-        An empty ``proposal`` only looks them up, and the result is empty if there are none.
-        """
-        work = agree_on_bytes(self._host.mailbox, self._host.clock, name, proposal, compresses=compresses)
-        return cast(bytes, self._wait_for(work))
 
-    def has_older_job(self) -> bool:
-        """Return whether the run has a job from an earlier release, which didn't store a step's batch shape."""
-        return bool(self._wait_for(has_older_job(self._host)))
-
-    def has_job(self) -> bool:
-        """Return whether some node has begun the run's job, by writing its first assignment of steps."""
-        return self._wait_for(bounded_get(self._host.mailbox, assignment_key(0), MAX_RECORD_BYTES)) is not None
-
-    def find_creator_framework(self) -> str | None:
-        """Return the framework of the node that has created the run; None if the run doesn't say."""
-        body = self._wait_for(
-            bounded_get(self._host.mailbox, description_key(self._engine.run_id), MAX_DESCRIPTION_BYTES)
-        )
-        description = parse_description(body) if body else None
-        if description is None:
-            return None
-        return MLX if description.is_mlx else PYTORCH
-
-    def report_step(self, own: StepShape, first: StepShape) -> None:
-        """Emit ``StepAgreed`` with the batch shape of the job's ``first`` machine, and this one's if it differs."""
-        self._host.emit(StepAgreed(str(first), "" if own == first else str(own)))
-
-    def look_up(self, name: str, *, waits: bool) -> str:
-        """Return the JSON text on which the nodes have agreed under ``name``; ``"null"`` if there is none yet.
-
-        Args:
-            waits: Whether to pause a moment and read the job's newest assignment first, for a caller that polls.
-        """
-        if waits:
-            self._wait_for(self._host.clock.sleep(PAID.floor))
-            self._wait_for(self._claims.refresh(PAID.floor))
-        return self.agree(name, b"").decode(errors="replace") or "null"
-
-    def deal(self, requests: Sequence[Request]) -> Json:
-        """Assign samples of a sharded stream to the step in training, and to the node's next steps.
-
-        Returns:
-            For each request, the spans of samples of the step in training, and the first unmerged sample of each shard.
-        """
-
-        async def deal() -> Json:
-            steps = list(itertools.islice(itertools.chain(self._share.upcoming, self._claims.reserve), STEPS_AHEAD))
-            nodes = self._engine.run_view.nodes
-            holders = self._claims.assignment.holders
-            present = nodes.present_nodes() | {holder.node for holder in holders}
-            training = max(len(nodes.live_trainers()), len(self._claims.find_capacity().others) + 1)
-            readers = Readers(self._host.node, present, training)
-            divisions = await self._shards.deal(requests, readers, steps, self._share.done)
-            return [(division.steps[steps[0]], list(division.find_unmerged().items())) for division in divisions]
-
-        return cast(Json, self._wait_for(deal()))
-
-    def describe_progress(self) -> Json:
-        """Return the job's progress as plain values that can be sent to other processes, in the order of ``Progress``.
-
-        Returns:
-            The ranges of the merged steps, the ranges of the steps that other training nodes hold, the step from which
-            on none is claimed, and whether another node is in the run.
-        """
-
-        async def describe() -> Json:
-            assignment = self._claims.assignment
-            elsewhere = NO_STEPS
-            for holder in self._claims.find_capacity().training:
-                elsewhere |= holder.steps
-            steps = assignment.job.steps
-            free = assignment.free.ranges
-            first_unclaimed = free[-1][0] if free and free[-1][1] == steps else steps
-            nodes = {*self._engine.run_view.nodes.live_trainers(), *(holder.node for holder in assignment.holders)}
-            has_company = bool(nodes - {self._host.node})
-            return self._share.done.ranges, elsewhere.ranges, first_unclaimed, has_company
-
-        return cast(Json, self._wait_for(describe()))
-
-    def rest(self) -> bool:
-        """Publish what was trained, wait a moment for merges, and load them. Return False if the job is complete."""
-        if not self._waiting.update_model(self._share.rest):
-            return False
-        self._wait_for_news()
-        self._wait_for(self._claims.refresh(PAID.floor))
-        return True
+async def _describe_progress(leader: SessionJob) -> tuple[Any, ...]:
+    """Return the fields of the job's ``Progress`` as plain values, with the ranges of each set of steps."""
+    assignment = leader.claims.assignment
+    elsewhere = NO_STEPS
+    for holder in leader.claims.find_capacity().training:
+        elsewhere |= holder.steps
+    steps = assignment.job.steps
+    free = assignment.free.ranges
+    first_unclaimed = free[-1][0] if free and free[-1][1] == steps else steps
+    nodes = {*leader.nodes.live_trainers(), *(holder.node for holder in assignment.holders)}
+    has_company = bool(nodes - {leader.host.node})
+    return leader.share.done.ranges, elsewhere.ranges, first_unclaimed, has_company
 
 
 class JobData:
@@ -175,7 +90,6 @@ class JobData:
     The ``Driver`` creates one on every process. All processes call the methods in the same order.
 
     Args:
-        on_leader: Runs a function with rank 0's :class:`NodeData`, and returns its result on all processes.
         upcoming: Yields the step in training, and this node's next ones.
         position: The step at which the trainer begins.
         own_order: If False, the node always uses the script's random numbers, and its data isn't compared.
@@ -183,7 +97,7 @@ class JobData:
 
     def __init__(
         self,
-        on_leader: Callable[[Callable[[NodeData], Any]], Any],
+        on_leader: OnLeader,
         source: BatchSource,
         upcoming: Callable[[], Iterator[int]],
         position: int,
@@ -221,14 +135,15 @@ class JobData:
         Raises:
             RunMismatch: The run has other data, or steps that this node can't make.
         """
-        if self._source.shapes is not None and not self._on_leader(NodeData.has_older_job):
+        if self._source.shapes is not None and not self._on_leader(lambda leader: leader.ask(has_older_job)):
             own_shape, proposed = self._source.shapes
             first_shape = StepShape.parse(self.agree(STEP, asdict(proposed)))
             if self.compares_data or described.samples:
                 check_step(own_shape, first_shape)
             self._source = self._source.follow(first_shape, self)
             self.shape = first_shape
-            self._on_leader(lambda node: node.report_step(own_shape, first_shape))
+            agreed = StepAgreed(str(first_shape), "" if own_shape == first_shape else str(own_shape))
+            self._on_leader(lambda leader: leader.host.emit(agreed))
         self._source.prefix = prefix
         self.edition = self._find_edition()
         return self._source.check(described, self)
@@ -245,11 +160,11 @@ class JobData:
 
     def has_job(self) -> bool:
         """Return whether a node has begun the run's job."""
-        return bool(self._on_leader(NodeData.has_job))
+        return self._on_leader(lambda leader: leader.ask(_has_job))
 
     def find_creator_framework(self) -> str | None:
         """Return the framework of the node that has created the run; None if the run doesn't say."""
-        return cast("str | None", self._on_leader(NodeData.find_creator_framework))
+        return self._on_leader(lambda leader: leader.wait_for(_find_creator_framework(leader)))
 
     @property
     def depth(self) -> int:
@@ -301,7 +216,7 @@ class JobData:
     def agree(self, name: str, proposal: Json) -> Json:
         """Propose a JSON value under ``name``, and return the one that the first node has proposed."""
         text = json.dumps(proposal, separators=(",", ":")).encode()
-        return _parse(name, self._on_leader(lambda node: node.agree(name, text).decode(errors="replace")))
+        return _parse(name, self._on_leader(lambda leader: leader.agree(name, text).decode(errors="replace")))
 
     def agree_on_bytes(self, name: str, proposal: bytes) -> bytes:
         """Propose large, incompressible bytes under ``name``, and return those that the first node has proposed.
@@ -309,12 +224,19 @@ class JobData:
         Only rank 0 gets them. On the other processes, the result is empty.
         """
         agreed = [b""]
-        self._on_leader(lambda node: agreed.append(node.agree(name, proposal, compresses=False)))
+        self._on_leader(lambda leader: agreed.append(leader.agree(name, proposal, compresses=False)))
         return agreed[-1]
 
     def look_up(self, name: str, *, waits: bool = False) -> Json:
         """Return the JSON value on which the nodes have agreed under ``name``, or None. With ``waits``, pause first."""
-        return _parse(name, self._on_leader(lambda node: node.look_up(name, waits=waits)))
+
+        def look_up(leader: SessionJob) -> str:
+            if waits:
+                leader.wait_for(leader.host.clock.sleep(PAID.floor))
+                leader.wait_for(leader.claims.refresh(PAID.floor))
+            return leader.agree(name, b"").decode(errors="replace") or "null"
+
+        return _parse(name, self._on_leader(look_up))
 
     def deal(self, requests: Sequence[Request]) -> list[Dealt]:
         """Assign samples of a sharded stream to the step in training.
@@ -325,18 +247,18 @@ class JobData:
         """
         return [  # other processes get lists
             ([Span(*span) for span in spans], {(lap, part): first for (lap, part), first in unmerged})
-            for spans, unmerged in self._on_leader(lambda node: node.deal(requests))
+            for spans, unmerged in self._on_leader(lambda leader: leader.wait_for(_deal(leader, requests)))
         ]
 
     def find_progress(self) -> Progress:
         """Return which steps of the job are merged, held by other nodes or unclaimed, as far as this node knows."""
-        *ranges, front, has_company = self._on_leader(NodeData.describe_progress)
+        *ranges, front, has_company = self._on_leader(lambda leader: leader.wait_for(_describe_progress(leader)))
         done, elsewhere = (StepSet(tuple((start, stop) for start, stop in part)) for part in ranges)
         return Progress(done, elsewhere, front, has_company)
 
     def rest(self) -> bool:
         """Publish what was trained, wait a moment for merges, and load them. Return False if the job is complete."""
-        return bool(self._on_leader(NodeData.rest))
+        return self._on_leader(SessionJob.rest_once)
 
     def warn(self, text: str) -> None:
         """Show a warning in this process's output, and on the terminal of a launcher."""

@@ -17,13 +17,13 @@ from gradientmail_core.job.job_log import JobLog
 from gradientmail_core.job.newcomers import Newcomers
 from gradientmail_core.job.object_store import ObjectStore
 from gradientmail_core.job.position import Interval
-from gradientmail_core.job.saving import Saving
+from gradientmail_core.job.shard_log import ShardLog
 from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.order_records import agree_on_bytes
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.driver.job_buffers import JobBuffers
-from gradientmail_core.session.driver.job_data import NodeData
 from gradientmail_core.session.driver.job_pauses import JobPauses
 from gradientmail_core.session.driver.job_timer import JobTimer
 from gradientmail_core.session.driver.scored_model import ScoredModel
@@ -33,6 +33,7 @@ from gradientmail_core.session.runtime.signals.sigterm import TERMINATION
 from gradientmail_core.session.runtime.training_thread import next_report
 from gradientmail_core.session.runtime.wiring import Parts
 from gradientmail_core.utils.clock import DeadlineExceeded
+from gradientmail_core.utils.polling import PAID
 
 T = TypeVar("T")
 
@@ -108,16 +109,16 @@ class SessionJob:
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         adapter = getattr(parts.model, "mirrored", parts.model)
         self._worker = worker
-        self._claims = worker.pace.claims
+        self.claims = worker.pace.claims
         self._learner = learner
         self._rates = learner.rates
-        self._host = engine.host
-        self._nodes = engine.run_view.nodes
+        self.host = engine.host
+        self.run_id = engine.run_id
+        self.nodes = engine.run_view.nodes
         self._statistics = parts.statistics
         self._waiting = joined.waiting
         self._run = run
         self._wait_for_news = wait_for_news
-        self._start_task = engine.add_background_task
         self.pause = pause
         self.call = joined.waiting.loop.call
         """Runs a plain function on the engine thread, and returns its result."""
@@ -127,22 +128,23 @@ class SessionJob:
         self.evaluations = self.share.evaluations
         self._overflows = FirstOverflows(adapter)
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
-        self._first_heartbeats = self._nodes.known.heartbeats
+        self._first_heartbeats = self.nodes.known.heartbeats
         """The nodes' heartbeats when this one joined."""
         self.step_rates = StepRates(adapter)
-        self.data = NodeData(engine, self.share, self._claims, joined.waiting, self.wait_for, wait_for_news)
+        self.shards = ShardLog(engine.host.mailbox, engine.host.clock, engine.add_background_task)
+        self.objects = ObjectStore(engine.host, engine.add_background_task)
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
         self._model = parts.model
-        self.newcomers = Newcomers(engine.run_view, self._claims)
+        self.newcomers = Newcomers(engine.run_view, self.claims)
         self.buffers = JobBuffers(
             engine.host,
             self.wait_for,
             lambda work: joined.waiting.loop.call_soon(lambda: engine.add_background_task(work)),
-            lambda: self._claims.is_resting,
+            lambda: self.claims.is_resting,
         )
-        nodes = self._nodes
-        overtaken = self._claims.others.overtaken
+        nodes = self.nodes
+        overtaken = self.claims.others.overtaken
         self.log = JobLog(
             engine.host, engine.add_background_task, lambda: {*nodes.live_trainers()} - nodes.silent - overtaken
         )
@@ -151,7 +153,8 @@ class SessionJob:
         """Called with the seconds that remain, when the node has published its last steps."""
         self.leave_log: Callable[[SessionJob, float], None] | None = None
         """Makes the last report to the job's log at that time, unless the trainer has made it."""
-        self._store_state: Callable[[SessionJob, float], None] | None = None
+        self.leave_state: Callable[[SessionJob, float], None] | None = None
+        """Stores the script's state at that time."""
         self.has_next_stage = False
         """Whether the node leaves only to continue in the next stage."""
         self.finishers: set[str] = set()
@@ -180,23 +183,6 @@ class SessionJob:
         self.call(self.timer.note_engine)
         self.timer.start(self.timer.read_background_clock())
 
-    def expect_reading(self, depth: int, block_steps: int) -> None:
-        """Fit the node's claims to a loader that prefetches ``depth`` steps, and trains ``block_steps`` in a row."""
-        self.share.expect_prefetching(depth)
-        self.share.expect_blocks(block_steps)
-
-    def follow_all_steps(self, position: int, *, is_founder: bool) -> None:
-        """Make the position pass through every step of the job, instead of jumping over those of other nodes.
-
-        Args:
-            position: The trainer's step counter.
-            is_founder: Whether the nodes start together. The position then goes back to the job's start, but not below
-                ``position``, unless steps are merged already.
-        """
-        self.share.follows = True
-        if is_founder:
-            self.share.rewind_to_job_start(position)
-
     def leave_after_step_if(self, is_awaited: Callable[[], bool]) -> None:
         """Register a function that says whether the script has to see the current step's end before SIGTERM ends it."""
         self._is_step_awaited = is_awaited
@@ -209,33 +195,26 @@ class SessionJob:
         """
         return self.share.follows or self._is_step_awaited()
 
-    def call_on_leave(self, function: Callable[["SessionJob", float], None]) -> None:
-        """Register a function to call when the leaving node has published its last steps.
-
-        It gets this object and the seconds that remain, and replaces any earlier function.
-        """
-        self._store_state = function
-
     def _store_last(self, seconds: float) -> None:
         """Store the model's buffers, the script's state, and the node's last logs, within ``seconds`` for all."""
         ends_at = time.monotonic() + seconds
         if body := self.buffers.read_news():
             self.ask_briefly(lambda _: self.buffers.upload(body), seconds)
-        for store in (self._store_state, self.leave_log):
+        for store in (self.leave_state, self.leave_log):
             if store is not None:
                 store(self, max(ends_at - time.monotonic(), 0.0))
 
     def list_others(self) -> list[str]:
         """Return the sorted names of the other nodes that work on the job now."""
-        return sorted(self.call(self._claims.others.find_working_nodes))
+        return sorted(self.call(self.claims.others.find_working_nodes))
 
     def has_others(self) -> bool:
         """On the engine thread, return whether another node is in the run, and shows signs of life."""
-        return bool(self._nodes.present_nodes() - self._nodes.silent - {self._host.node})
+        return bool(self.nodes.present_nodes() - self.nodes.silent - {self.host.node})
 
     def read_company(self) -> tuple[bool, str]:
         """Return whether another node has ever been in the run with this one, and which tensors no merge contains."""
-        return self._nodes.has_met_others, getattr(self._model, "unmerged_notice", "")
+        return self.nodes.has_met_others, getattr(self._model, "unmerged_notice", "")
 
     def wait_for_elders(self, name: str, founder: str) -> None:
         """Before this node's first step, wait until a node that was there before has stored a value under ``name``."""
@@ -244,14 +223,10 @@ class SessionJob:
                 self.wait_for(self.newcomers.wait_for(name, founder))
         self.call(self.share.renew_position)
 
-    def open_object_store(self) -> ObjectStore:
-        """Return access to the large states of a loop's objects."""
-        return ObjectStore(self._host, self._start_task)
-
     def forget_predecessors(self) -> None:
         """Remove the nodes that had crashed before this one joined from the statistics for its summaries."""
-        for node in self._nodes.crashed_nodes():
-            if self._nodes.known.heartbeats.get(node) == self._first_heartbeats.get(node):
+        for node in self.nodes.crashed_nodes():
+            if self.nodes.known.heartbeats.get(node) == self._first_heartbeats.get(node):
                 self._statistics.other_nodes.pop(node, None)
 
     def find_elders(self) -> dict[str, str]:
@@ -259,15 +234,15 @@ class SessionJob:
 
         Call it before this node's first step.
         """
-        return self.call(self._claims.others.find_elders)
+        return self.call(self.claims.others.find_elders)
 
     def find_incarnations(self) -> dict[str, str]:
         """Return the incarnation (process id) of each node's latest known process, by the node's name."""
-        return self.call(self._claims.others.find_incarnations)
+        return self.call(self.claims.others.find_incarnations)
 
     def name_final_weights(self) -> str:
         """Return the name under which the script's own final weights are stored, unique to this run and job length."""
-        return f"final-{self._claims.assignment.run}-{self.share.job.steps}"
+        return f"final-{self.claims.assignment.run}-{self.share.job.steps}"
 
     def end_stage(self) -> None:
         """Give back this node's untrained steps, and wait a limited time until the other nodes' steps are merged.
@@ -278,10 +253,6 @@ class SessionJob:
         self.has_next_stage = True
         self.rest_until(lambda: self.share.next_until_all_stopped(deadline), self.share.publish)
 
-    def keep_models(self, saving: Saving) -> None:
-        """Make the run keep merged models in the store on the schedule by which the script keeps its checkpoints."""
-        self.evaluations.models.saving = saving
-
     def wait_for(self, work: Coroutine[object, None, T]) -> T:
         """Run the coroutine on the engine thread and return its result. The time counts as waiting, not as training."""
         with self.timer.waiting():
@@ -289,7 +260,11 @@ class SessionJob:
 
     def ask(self, request: Callable[[Host], Coroutine[object, None, T]]) -> T:
         """Run a mailbox ``request`` on the engine thread, and return its result. It gets the node's ``Host``."""
-        return self.wait_for(request(self._host))
+        return self.wait_for(request(self.host))
+
+    def agree(self, name: str, proposal: bytes, *, compresses: bool = True) -> bytes:
+        """Propose bytes under ``name``, and return the first proposal of any node. Empty bytes only look that up."""
+        return self.ask(lambda host: agree_on_bytes(host.mailbox, host.clock, name, proposal, compresses=compresses))
 
     def ask_briefly(self, request: Callable[[Host], Coroutine[object, None, object]], seconds: float) -> None:
         """While the node leaves, run an optional mailbox ``request`` for at most ``seconds``, or 5 s if that is less.
@@ -297,7 +272,7 @@ class SessionJob:
         A timeout and errors of the store are ignored.
         """
         with suppress(DeadlineExceeded, MailboxError):
-            self._waiting.loop.run(self._host.clock.within(min(seconds, TIMEOUT_SECONDS), request(self._host)))
+            self._waiting.loop.run(self.host.clock.within(min(seconds, TIMEOUT_SECONDS), request(self.host)))
 
     def wait_for_work(self) -> Work:
         """Block until this node has other work than ``REST``, and return it. After SIGTERM, leave the run."""
@@ -333,6 +308,14 @@ class SessionJob:
                     self._report_wait(waited)
         self._wait_progress = (started_at, report_after) if work is Work.FOLLOW else None
         return work
+
+    def rest_once(self) -> bool:
+        """Publish what was trained, wait a moment for merges, and load them. Return False if the job is complete."""
+        if not self._waiting.update_model(self.share.rest):
+            return False
+        self._wait_for_news()
+        self.wait_for(self.claims.refresh(PAID.floor))
+        return True
 
     def publish(self) -> None:
         """Publish everything that the node has trained. If it is worth the time, wait until all of it is uploaded.
@@ -377,7 +360,7 @@ class SessionJob:
         A step that fp16's first overflows have skipped may be marked to be trained again.
         """
         # A step of a block can't come again without the others, whose completions it shares.
-        if self._claims.blocks.size == 1 and self._overflows.should_repeat():
+        if self.claims.blocks.size == 1 and self._overflows.should_repeat():
             self._worker.repeat_step()
         seconds = self.timer.measure_step()
         self.share.finish_step(seconds)
@@ -392,16 +375,16 @@ class SessionJob:
         claims = share.evaluations.decisions.open_claims
         if claims and (share.is_complete or share.stop_step is not None):
             whose = f"{claims[0].node} to evaluate step {claims[0].step:,}"
-            self._host.emit(NodeWaiting(f"the training is over; this machine has waited {seconds:.0f} s for {whose}"))
+            self.host.emit(NodeWaiting(f"the training is over; this machine has waited {seconds:.0f} s for {whose}"))
             return
         if self.share.is_held_back:
             reason = "the merges can't carry more steps at this point of the job without harm to the model"
-            self._host.emit(NodeWaiting(f"this machine has rested for {seconds:.0f} s: {reason}"))
+            self.host.emit(NodeWaiting(f"this machine has rested for {seconds:.0f} s: {reason}"))
             return
         missing = self.share.job.steps - len(self.share.done)
         text = f"no step is left for this machine; it has waited {seconds:.0f} s for the merge of the last {missing:,}"
         holders = self._run(self.share.describe_wait())
-        self._host.emit(NodeWaiting(f"{text}, from {holders}" if holders else text))
+        self.host.emit(NodeWaiting(f"{text}, from {holders}" if holders else text))
 
 
 class OnLeader(Protocol):

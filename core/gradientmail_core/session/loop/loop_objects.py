@@ -61,8 +61,6 @@ class LoopObjects:
         self._driver = driver
         self._objects = objects
         self._ranks = ranks
-        self._store: ObjectStore | None = None
-        """It exists on the first process, once that has needed it."""
         self._entries: dict[str, object] = {}
         """The newest record that this machine has agreed on or loaded: each object's entry, by its name."""
         self._large_names: dict[int, set[str]] = {}
@@ -214,7 +212,7 @@ class LoopObjects:
             """Return the state's size, or the reason for a failure."""
             nonlocal state
             with job.pause():
-                loaded = job.wait_for(self._open_store(job).load(entry, job.has_others, instead))
+                loaded = job.wait_for(job.objects.load(entry, job.has_others, instead))
             if isinstance(loaded, Rejected):
                 return loaded.reason
             state = loaded
@@ -232,12 +230,7 @@ class LoopObjects:
 
     def _ask(self, request: Callable[[ObjectStore], Coroutine[object, None, T]]) -> T:
         """Run a request of the store on the first process's engine thread, and return its result on all processes."""
-        return self._driver.ask_between_steps(lambda job: job.wait_for(request(self._open_store(job))))
-
-    def _open_store(self, job: SessionJob) -> ObjectStore:
-        if self._store is None:
-            self._store = job.open_object_store()
-        return self._store
+        return self._driver.ask_between_steps(lambda job: job.wait_for(request(job.objects)))
 
     def _warn_once(self, name: str, reason: str) -> None:
         if not self._has_warned:
