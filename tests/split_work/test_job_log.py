@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from gradientmail_core.protocol.logged_numbers import LOGS, merge_curves, parse_numbers
 from tests.forked_python import ForkedPython
 from tests.toys.job import HANG_SECONDS
 
@@ -52,6 +53,10 @@ def test_trl_logs_and_counts_the_whole_job(tmp_path):
     for name in ("num_tokens", "epoch"):
         expected = dict(curve(read(tmp_path, "stock"), name))
         assert dict(curve(read(tmp_path, "shared"), name)) == pytest.approx(expected, rel=0.3)
+
+    curves = merge_curves(parse_numbers(path.read_bytes()) for path in tmp_path.glob(f"**/{LOGS}*"))
+    assert {"loss", "grad_norm", "mean_token_accuracy"} <= curves.keys() and curves["loss"][-1][0] == 40
+    assert not [name for name in curves if name.startswith(("epoch", "num_", "eval_", "gradientmail"))]
 
     stock, first, late = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("stock", "a", "late"))
     assert {name: first[name] for name in stock} == {name: late[name] for name in stock}
