@@ -61,7 +61,7 @@ simulate: venv-dev  ## Simulate random runs with faults and check the protocol's
 	$(RUN) -m tests.simulator --seeds $(or $(SEEDS),1000) $(json) $(ARGS)
 
 docs: venv-docs  ## Build the documentation in build/site.
-	PYTHONPATH=core:. NO_MKDOCS_2_WARNING=1 $(RUN) -m mkdocs build --quiet
+	NO_MKDOCS_2_WARNING=1 $(RUN) -m mkdocs build --quiet
 	@echo "Open build/site/index.html"
 
 soak-zero: venv-dev  ## Run the tests with DeepSpeed and 8-bit optimizers.

@@ -36,31 +36,10 @@ hooks: [docs/site_hooks.py]
 plugins:
   - offline  # the search works without a server, too
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [core, .]
-          options:
-            docstring_section_style: list
-            filters: ["!^_", "!^on_"]
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_heading: true
-            show_source: false
-            show_symbol_type_heading: true
-            signature_crossrefs: false
 
 markdown_extensions:
-  - admonition
-  - attr_list
-  - md_in_html
-  - pymdownx.details
   - pymdownx.highlight
-  - pymdownx.inlinehilite
   - pymdownx.superfences
-  - pymdownx.tabbed: {alternate_style: true}
   - tables
   - toc: {permalink: true}
 
@@ -82,13 +61,7 @@ nav:
       - differences.md
       - compare.md
       - results.md
-      - Tutorials:
-          - tutorials/index.md
-          - tutorials/lightning_text.md
-          - tutorials/hf_text.md
-          - tutorials/hf_sft_lora.md
-          - tutorials/mlx_text.md
-          - tutorials/plain_loop.md
+      - examples.md
   - Trainers:
       - lightning.md
       - huggingface.md
@@ -121,7 +94,6 @@ nav:
       - reference/command-line.md
       - reference/environment.md
       - events.md
-      - reference/messages.md
       - reference/special-cases.md
       - reference/same-model.md
       - reference/patches.md

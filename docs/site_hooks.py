@@ -1,14 +1,8 @@
-"""Hooks for MkDocs: they add pages that are made from the code, and make the repository's links work.
+"""Hooks for MkDocs, which make the links of the repository work on the site."""
 
-Pages that MkDocs finds in ``docs/`` link to files of the repository, so that they also work where the repository is
-browsed. The home page is the README.
-"""
-
-import inspect
+import posixpath
 import re
-from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import get_args
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
@@ -16,153 +10,44 @@ from mkdocs.structure.nav import Navigation
 from mkdocs.structure.pages import Page
 from mkdocs.utils import get_relative_url
 
-from docs.example_pages import EXAMPLES, TUTORIALS, render_notebook, render_page
-from docs.messages import find_messages, read_error_classes
-from docs.special_cases import render_special_cases
-from gradientmail_core.events import REFUSAL_EXPLANATIONS, Event
-from gradientmail_core.sinks.exported_metrics import METRICS
-from gradientmail_core.tools.cli.main import build_app
-
 ROOT = Path(__file__).resolve().parent.parent
-ROLE = re.compile(r":(?:class|meth|func|data|attr|mod|exc):(?:`~?([^`]+)`|<code>~?([^<]+)</code>)")
+OUTSIDE_PAGES = {
+    "README.md": "index.md",
+    "CONTRIBUTING.md": "contributing.md",
+    "CHANGELOG.md": "changelog.md",
+    "examples/README.md": "examples.md",
+}
+"""The pages that aren't in ``docs/``, with their names on the site."""
 SEARCH_SHIM = "https://unpkg.com/iframe-worker/shim"
-OUTSIDE_LINK = re.compile(r"\[([^\]]+)\]\((\.\./[^)#]+)[^)]*\)")
-
-
-def render_command_line() -> str:
-    """Return the Markdown page with the options of all commands."""
-    text = build_app().generate_docs(output_format="markdown")
-    return re.sub(r"^# gradientmail$", "# Command line", text, count=1, flags=re.MULTILINE)
-
-
-def render_messages() -> str:
-    """Return the Markdown page with all error messages and their remedies."""
-    rows = [f"| {_escape(message.text)} | {_escape(message.remedy)} |" for message in find_messages()]
-    errors = [f"| `{name}` | {_escape(ROLE.sub(_name_target, text))} |" for name, text in read_error_classes().items()]
-    return "\n".join(
-        [
-            "# Error messages",
-            "",
-            "Every error and warning of the library. Use the search, or your browser's, to find yours. `…` stands for "
-            "names and numbers. [Troubleshooting](../troubleshooting.md) explains common problems.",
-            "",
-            "| message | what to do |",
-            "|---|---|",
-            *rows,
-            "",
-            "## Exceptions",
-            "",
-            "All of them can be imported from `gradientmail_core`, or from `gradientmail_core.errors`.",
-            "",
-            "| exception | meaning |",
-            "|---|---|",
-            *errors,
-            "",
-        ]
-    )
-
-
-def render_events() -> str:
-    """Return the Markdown tables of the metrics, the events, and the reasons for which a snapshot is refused."""
-    metrics = [f"| `gradientmail.{each.name}` | {each.kind} | {each.unit} | {each.description} |" for each in METRICS]
-    events = [f"| `{kind.__name__}` | {_summarize(kind)} |" for kind in get_args(Event)]
-    reasons = [f"| `{reason}` | {meaning} |" for reason, meaning in REFUSAL_EXPLANATIONS.items()]
-    tables = {
-        "Metrics of the sinks": ["| metric | kind | unit | meaning |", "|---|---|---|---|", *metrics],
-        "Events": ["| event | meaning |", "|---|---|", *events],
-        "Why a snapshot was not merged": ["| reason | meaning |", "|---|---|", *reasons],
-    }
-    return "\n\n".join(f"## {title}\n\n" + "\n".join(rows) for title, rows in tables.items())
-
-
-def _summarize(kind: type) -> str:
-    """Return the first paragraph of a class's docstring, as one line of Markdown."""
-    paragraph = inspect.cleandoc(kind.__doc__ or "").split("\n\n")[0]
-    return " ".join(paragraph.split()).replace("``", "`")
-
-
-def _escape(text: str) -> str:
-    text = " ".join(text.split()).replace("|", "\\|").replace("<", "&lt;").replace("*", "\\*")
-    return re.sub(r"\[([^\]]*)\]", r"\\[\1\\]", text)
-
-
-def _name_target(role: re.Match[str]) -> str:
-    """Turn a match of a docstring role, such as ``:class:``, into the last part of its name as Markdown code."""
-    return f"`{(role[1] or role[2]).rpartition('.')[2]}`"
-
-
-def read_root_file(name: str) -> Callable[[], str]:
-    """A function that returns a Markdown file of the repository, with its links relative to ``docs/``."""
-
-    def read() -> str:
-        text = (ROOT / name).read_text(encoding="utf-8")
-        text = text.replace("](docs/", "](").replace("](CONTRIBUTING.md)", "](contributing.md)")
-        text = text.replace("](CHANGELOG.md)", "](changelog.md)")
-        return re.sub(
-            r"\[([^\]]+)\]\((?!https?:|#)(?!(?!benchmarks/)\w[\w/-]*\.(?:md|png|svg))([^)]*)\)", _map_root_link, text
-        )
-
-    return read
-
-
-def _map_root_link(link: re.Match[str]) -> str:
-    """Point a link into ``examples`` to the tutorials. Of a link to any other file, keep only the text."""
-    return f"[{link[1]}](tutorials/index.md)" if link[2].startswith("examples") else link[1]
-
-
-GENERATED: Mapping[str, Callable[[], str]] = {
-    "index.md": read_root_file("README.md"),
-    "contributing.md": read_root_file("CONTRIBUTING.md"),
-    "changelog.md": read_root_file("CHANGELOG.md"),
-    "reference/command-line.md": render_command_line,
-    "reference/messages.md": render_messages,
-}
-INSERTED: Mapping[str, Callable[[], str]] = {
-    "<!-- generated: events -->": render_events,
-    "<!-- generated: special cases -->": render_special_cases,
-}
-"""The parts of written pages that come from the code, by the comment that they replace."""
+RELATIVE_LINK = re.compile(r"\[(?P<text>[^\]]+)\]\((?!https?:)(?P<path>[^)#]+)(?P<anchor>#[^)]*)?\)")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the generated pages, and the tutorials with their downloads."""
-    contents = {path: render() for path, render in GENERATED.items()}
-    for name in TUTORIALS:
-        contents[f"tutorials/{name}.md"] = render_page(name)
-        contents[f"tutorials/{name}.ipynb"] = render_notebook(name)
-        contents[f"tutorials/{name}.py"] = (EXAMPLES / f"{name}.py").read_text(encoding="utf-8")
-    for path, content in contents.items():
-        files.append(File.generated(config, path, content=content))
+    """Add the pages outside of ``docs/``, and the example scripts."""
+    for path, name in _list_outside_files().items():
+        files.append(File.generated(config, name, content=(ROOT / path).read_text(encoding="utf-8")))
     return files
 
 
+def _list_outside_files() -> dict[str, str]:
+    scripts = [f"examples/{script.name}" for script in (ROOT / "examples").glob("*.py")]
+    return OUTSIDE_PAGES | {script: script for script in scripts}
+
+
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Insert the generated parts. Point links to files outside of ``docs/`` to their pages, or keep only their text."""
-    for comment, render in INSERTED.items():
-        if comment in markdown:
-            markdown = markdown.replace(comment, render())
+    """Point each link to its file on the site. Of a link to any other file of the repository, keep only the text."""
+    name = page.file.src_uri
+    outside = _list_outside_files()
+    source = next((path for path in outside if outside[path] == name), f"docs/{name}")
 
     def map_link(link: re.Match[str]) -> str:
-        target = (Path(page.file.src_uri).parent / link[2]).as_posix()
-        parts: list[str] = []
-        for part in target.split("/"):
-            if part == ".." and parts:
-                parts.pop()
-            elif part != ".":
-                parts.append(part)
-        if parts[0] != "..":
-            return link[0]
-        pages = {"README.md": "index.md", "examples": "tutorials/index.md"}
-        pages |= {f"examples/{name}.py": f"tutorials/{name}.md" for name in TUTORIALS}
-        site_page = pages.get("/".join(parts[1:]))
-        return f"[{link[1]}]({get_relative_url(site_page, page.file.src_uri)})" if site_page else link[1]
+        path = posixpath.normpath(posixpath.join(posixpath.dirname(source), link["path"]))
+        target = path.removeprefix("docs/") if path.startswith("docs/") else outside.get(path)
+        if target is None:
+            return link["text"]
+        return f"[{link['text']}]({get_relative_url(target, name)}{link['anchor'] or ''})"
 
-    return OUTSIDE_LINK.sub(map_link, markdown)
-
-
-def on_page_content(html: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Show names that docstrings mark with a role, such as ``:class:`DiLoCo```, as code."""
-    return ROLE.sub(lambda role: f"<code>{(role[1] or role[2]).rpartition('.')[2]}</code>", html)
+    return RELATIVE_LINK.sub(map_link, markdown)
 
 
 def on_post_page(output: str, page: Page, config: MkDocsConfig) -> str:

@@ -1,18 +1,20 @@
 """Collects the special cases that modules describe for users, for ``reference/special-cases.md``.
 
 A module's docstring may end with a line ``Special cases (TOPIC):`` and a list. Each item must make sense by itself.
-
-    python -m docs.special_cases [TOPIC]    print the cases of one topic, or of all
 """
 
 import ast
 import re
-import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
-from docs.messages import PACKAGES
+from docs.docstrings import format_docstring
 
+ROOT = Path(__file__).resolve().parent.parent
+PACKAGES = (
+    ROOT / "core" / "gradientmail_core",
+    *(ROOT / f"gradientmail_{name}" for name in ("lightning", "hf", "mlx")),
+)
 TOPICS = (
     "Hosts",
     "Failures",
@@ -51,28 +53,12 @@ def find_special_cases(folders: Iterable[Path] = PACKAGES) -> dict[str, list[str
         section = _SECTION.search(ast.get_docstring(ast.parse(source)) or "")
         if section is None or section["topic"] not in found:
             raise ValueError(f"{path}: end the module's docstring with special cases of one of {', '.join(TOPICS)}.")
-        found[section["topic"]].append(section["cases"].replace("``", "`"))
+        found[section["topic"]].append(format_docstring(section["cases"]))
     return found
 
 
 def render_special_cases() -> str:
     """Return all special cases as Markdown, with a heading for each topic."""
-    return "\n\n".join(f"## {topic}\n\n" + "\n".join(lists) for topic, lists in find_special_cases().items())
-
-
-def main(words: Sequence[str]) -> int:
-    """Print the special cases of the topic that ``words`` name, or all of them. Returns the exit code."""
-    if not words:
-        print(render_special_cases())
-        return 0
-    wanted = " ".join(words)
-    for topic, lists in find_special_cases().items():
-        if topic.casefold() == wanted.casefold():
-            print(*lists, sep="\n")
-            return 0
-    print(f"There is no topic {wanted!r}. Choose one of: {', '.join(TOPICS)}.", file=sys.stderr)
-    return 2
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    links = " · ".join(f"[{topic}](#{topic.lower().replace(' ', '-')})" for topic in TOPICS)
+    sections = [f"## {topic}\n\n" + "\n".join(lists) for topic, lists in find_special_cases().items()]
+    return "\n\n".join([links, *sections])

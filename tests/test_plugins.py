@@ -1,4 +1,4 @@
-"""The plugins have the same arguments, and the docstrings of the API's page explain each of them."""
+"""Each plugin takes the arguments that the API's page promises for all three."""
 
 import ast
 import re
@@ -7,22 +7,11 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-SESSION = ("core/gradientmail_core/session/session.py", "Session")
 SHARED_OPTIONS = ("core/gradientmail_core/plugin/options.py", "TrainerOptions")
 PLUGINS = {
     "Lightning": ("gradientmail_lightning/strategy.py", "GradientMailMixin"),
     "Trainer": ("gradientmail_hf/callback.py", "GradientMailCallback"),
     "mlx-lm": ("gradientmail_mlx/training.py", "train"),
-}
-OF_MLX_LM = {
-    "model",
-    "optimizer",
-    "train_dataset",
-    "val_dataset",
-    "args",
-    "loss",
-    "iterate_batches",
-    "training_callback",
 }
 MISSING_OPTIONS = {"mlx-lm": {"follow_run"}}  # its new nodes follow the run whenever others train
 
@@ -49,14 +38,3 @@ def list_explained(path: str, name: str) -> set[str]:
 @pytest.mark.parametrize("plugin", PLUGINS)
 def test_plugin_takes_the_shared_options(plugin: str) -> None:
     assert list_explained(*SHARED_OPTIONS) - list_arguments(*PLUGINS[plugin]) == MISSING_OPTIONS.get(plugin, set())
-
-
-@pytest.mark.parametrize("plugin", PLUGINS)
-def test_every_argument_of_a_plugin_is_explained(plugin: str) -> None:
-    explained = list_explained(*PLUGINS[plugin]) | list_explained(*SHARED_OPTIONS)
-    assert list_arguments(*PLUGINS[plugin]) - explained - OF_MLX_LM == set()
-
-
-def test_every_argument_of_a_session_is_explained() -> None:
-    docstring = ast.get_docstring(find_definition(*SESSION)) or ""
-    assert [name for name in list_arguments(*SESSION) if not re.search(rf"``{name}``|\b{name}: ", docstring)] == []

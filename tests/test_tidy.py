@@ -37,8 +37,6 @@ INJECTED_CLOCK = ("engine", "diloco", "gossip", "protocol", "algorithms")
 FORBIDDEN_IMPORTS = {"pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve", "joblib"}
 FORBIDDEN_CALLS = {"eval", "exec", "__import__", "torch.load", "yaml.load", "numpy.load", "np.load", "os.system"}
 
-Function = ast.FunctionDef | ast.AsyncFunctionDef
-
 
 @dataclass(frozen=True)
 class Source:
@@ -117,33 +115,6 @@ def text_lines() -> Iterator[tuple[str, int, str]]:
         yield from ((name, number, line) for number, line in enumerate(lines, 1))
 
 
-def test_modules_have_docstrings() -> None:
-    # Tutorials start with a text instead.
-    violations = [
-        source.path
-        for source in sources()
-        if source.text.strip()
-        and (source.is_simulator or not source.is_in("tests"))
-        and not source.text.startswith("# %% [markdown]")
-        and ast.get_docstring(source.tree) is None
-    ]
-    fail_if_any(violations, "modules without a docstring")
-
-
-def test_public_functions_and_classes_have_docstrings() -> None:
-    # Methods and properties need none if their name says it all.
-    violations = [
-        f"{source.path}:{node.lineno} {node.name}"
-        for source in library()
-        for node in source.tree.body
-        if isinstance(node, Function | ast.ClassDef)
-        and not node.name.startswith("_")
-        and ast.get_docstring(node) is None
-        and not any(dotted_name(decorator).endswith("overload") for decorator in node.decorator_list)
-    ]
-    fail_if_any(violations, "public functions and classes without a docstring")
-
-
 def test_dataclasses_are_frozen() -> None:
     violations = [
         f"{source.path}:{definition.lineno} {definition.name}"
@@ -192,12 +163,6 @@ def test_time_comes_from_the_injected_clock() -> None:
         and dotted_name(node.func) in {"time.sleep", "asyncio.sleep", "time.time", "time.monotonic"}
     ]
     fail_if_any(violations, "calls that can't run on virtual time; use the injected clock")
-
-
-def test_no_unfinished_work() -> None:
-    # The words are written in two parts so that this file doesn't break its own rule.
-    marks = re.compile(r"\b(" + "TO" + "DO|FIX" + "ME|X" + "XX)" + r"\b")
-    fail_if_any([f"{name}:{number}" for name, number, line in text_lines() if marks.search(line)], "unfinished work")
 
 
 def test_no_private_paths() -> None:

@@ -1,6 +1,9 @@
 """Runs the Python examples of the documents, with small models and a directory in place of the bucket."""
 
+import os
 import re
+import subprocess
+import sys
 import textwrap
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,9 +14,9 @@ import pytest
 import torch
 from lightning.pytorch import LightningModule
 from torch.utils.data import DataLoader, TensorDataset
-from transformers import Trainer
+from transformers import AutoConfig, Trainer
 
-from docs.update_figures import list_documents
+from docs.update import list_documents
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.session.runtime import borrowed_mailbox
@@ -24,7 +27,9 @@ SHARED = "s3://my-bucket"
 STEPS = 150
 
 # Examples that need more than this computer, by a text in them.
-NOT_RUN = {"vault.read": "a store that hands out credentials", "stanfordnlp/imdb": "a dataset from the hub"}
+NOT_RUN = {"vault.read": "a store that hands out credentials"}
+WHOLE_SCRIPT = "reviews.csv"
+"""A text in the README's ``train.py``, which has its own test."""
 
 
 class Model(LightningModule):
@@ -108,6 +113,8 @@ def find_examples() -> list[Any]:
     for page in list_documents():
         text = page.read_text(encoding="utf-8")
         for number, block in enumerate(re.findall(r"```python\n(.*?)```", text, re.DOTALL)):
+            if WHOLE_SCRIPT in block:
+                continue
             skipped = [reason for part, reason in NOT_RUN.items() if part in block]
             marks = [pytest.mark.skip(reason=f"needs {reason}") for reason in skipped]
             name = f"{page.relative_to(ROOT)}-{number}"
@@ -148,3 +155,32 @@ def test_example_runs(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     trained = re.search(r"\.fit\(|\.train\(\)|session\.step\(|^train\(", example, re.MULTILINE)
     if trained:
         assert list((tmp_path / "run-1" / "commits").rglob("*-0")), "nothing was merged"
+
+
+@pytest.mark.long
+def test_script_of_the_readme_runs_as_it_stands(tmp_path: Path) -> None:
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    (script,) = [block for block in blocks if WHOLE_SCRIPT in block]
+    (model,) = re.findall(r'^name = "(.+)"', script, re.MULTILINE)
+    try:
+        AutoConfig.from_pretrained(model)
+    except OSError:
+        pytest.skip(f"needs {model} from the hub")
+
+    (tmp_path / "train.py").write_text(script)
+    reviews = [f"I give it {stars} of 16 stars.,{int(stars > 8)}" for stars in range(1, 17)]
+    (tmp_path / "reviews.csv").write_text("\n".join(["text,label", *reviews]))
+    environment = {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join([str(ROOT / "core"), str(ROOT)]),
+        "HF_DATASETS_CACHE": str(tmp_path / "datasets"),
+        "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # `datasets` would report each load to its makers
+    }
+    # A directory stands for the host; tests/core/hosts starts real ones.
+    run = [sys.executable, "-m", "gradientmail_core.tools.cli.main", "run", str(tmp_path / "run-1")]
+    command = [*run, "--", sys.executable, "train.py"]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+
+    assert result.returncode == 0, result.stderr[-3000:]
+    assert (tmp_path / "out" / "model.safetensors").exists()
+    assert list((tmp_path / "run-1" / "commits").rglob("*-0")), "nothing was merged"

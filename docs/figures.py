@@ -1,16 +1,11 @@
-"""Writes the measured results into the documents.
+"""Turns stored measurements into the tables of the documents.
 
-A document marks the place with ``<!-- figures: NAME -->`` and ``<!-- end -->``. The text between them comes from
-``docs/results/NAME.json``, which a benchmark or ``make demo JSON=...`` wrote, or from the ``rows.jsonl`` of
-a package in ``benchmarks``. A test fails if a document is out of date.
-
-    python -m docs.update_figures            rewrite the documents
-    python -m docs.update_figures --check    exit 1 if one is out of date
+The text for ``<!-- figures: NAME -->`` comes from ``docs/results/NAME.json``, which a benchmark or
+``make demo JSON=...`` wrote, or from the ``rows.jsonl`` of a package in ``benchmarks``.
 """
 
 import json
 import re
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeAlias
@@ -27,9 +22,9 @@ from gradientmail_core.utils.number_formatting import format_bytes, format_count
 
 Figures: TypeAlias = Mapping[str, object]
 
-ROOT = Path(__file__).resolve().parent.parent
-RESULTS = ROOT / "docs" / "results"
-PLACEHOLDER = re.compile(r"(?P<open><!-- figures: (?P<name>[a-z_-]+) -->\n).*?(?P<close><!-- end -->)", re.DOTALL)
+RESULTS = Path(__file__).resolve().parent / "results"
+LOST_ROWS = re.compile(r"### Rows that we lose\n.*?(?=^### )", re.DOTALL | re.MULTILINE)
+"""The part of the report by the clock that repeats its summary, which ``results.md`` shows."""
 NOT_MEASURED = "*Not measured yet.*\n"
 
 
@@ -141,7 +136,7 @@ RENDERERS: dict[str, Callable[[Figures], str]] = {
 }
 
 
-def render(name: str) -> str:
+def render_figures(name: str) -> str:
     """Return the Markdown that belongs in the placeholder ``<!-- figures: name -->``, from the stored results."""
     if name == "finetune_ablation":
         return format_ablation(read_rows(ABLATION_ROWS))
@@ -150,7 +145,7 @@ def render(name: str) -> str:
     if name == "finetune_offers":
         return format_offers(list_offers(), read_rows())
     if name == "by_the_clock":
-        return clock_tables.format_report(clock_rows.read_rows()) + "\n"
+        return LOST_ROWS.sub("", clock_tables.format_report(clock_rows.read_rows())) + "\n"
     if name == "by_the_clock_summary":
         return clock_tables.format_summary(clock_rows.read_rows()) + "\n"
     if name == "peer":
@@ -159,33 +154,3 @@ def render(name: str) -> str:
         return gossip_rows.format_table(gossip_rows.read_rows()) + "\n"
     log = RESULTS / f"{name}.json"
     return RENDERERS[name](json.loads(log.read_text(encoding="utf-8"))) if log.exists() else NOT_MEASURED
-
-
-def fill_placeholders(text: str) -> str:
-    """Return ``text`` with the current results in each ``<!-- figures: NAME -->`` placeholder."""
-    return PLACEHOLDER.sub(lambda place: f"{place['open']}{render(place['name'])}{place['close']}", text)
-
-
-def list_documents() -> list[Path]:
-    """The documents that may contain results."""
-    benchmarks = [ROOT / "benchmarks" / "README.md", ROOT / "benchmarks" / "by_the_clock" / "README.md"]
-    return [ROOT / "README.md", *benchmarks, *sorted((ROOT / "docs").rglob("*.md"))]
-
-
-def main(arguments: Sequence[str]) -> int:
-    """Update or check every document. Returns the exit code."""
-    stale = [
-        path
-        for path in list_documents()
-        if fill_placeholders(path.read_text(encoding="utf-8")) != path.read_text(encoding="utf-8")
-    ]
-    only_checks = "--check" in arguments
-    for path in stale:
-        print(f"{path.relative_to(ROOT)}: figures out of date" if only_checks else f"{path.relative_to(ROOT)}")
-        if not only_checks:
-            path.write_text(fill_placeholders(path.read_text(encoding="utf-8")), encoding="utf-8")
-    return 1 if stale and only_checks else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
