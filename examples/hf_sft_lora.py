@@ -82,5 +82,6 @@ trainer = SFTTrainer(
 trainer.train()
 
 # %% [markdown]
-# After `train`, the adapters are the merged ones. The guide for [Hugging Face](../huggingface.md) covers checkpoints,
+# After `train`, the adapters are the merged ones. The guide for [Hugging Face](../docs/huggingface.md)
+# covers checkpoints,
 # the Hub and GRPO.

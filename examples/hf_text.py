@@ -83,4 +83,4 @@ trainer.train()
 # %% [markdown]
 # After `train`, the model holds the merged parameters. `save_pretrained` and `push_to_hub` work as always. If a
 # machine has several GPUs, start the script with `torchrun`.
-# The guide for [Hugging Face](../huggingface.md) covers LoRA, checkpoints and the Hub.
+# The guide for [Hugging Face](../docs/huggingface.md) covers LoRA, checkpoints and the Hub.

@@ -77,4 +77,4 @@ trainer.fit(NextByte(), loader)
 
 # %% [markdown]
 # After `fit`, the module holds the merged parameters. Save it as always. The guide for
-# [Lightning](../lightning.md) covers several GPUs, checkpoints and `LightningCLI`.
+# [Lightning](../docs/lightning.md) covers several GPUs, checkpoints and `LightningCLI`.

@@ -2,7 +2,7 @@
 # # MLX
 #
 # This trains a small Llama from scratch with mlx-lm, on a Mac or on Linux. A Hugging Face `Trainer` with the same
-# model, rows, batch size and steps [can take part](../mlx.md#with-pytorch-machines).
+# model, rows, batch size and steps [can take part](../docs/mlx.md#with-pytorch-machines).
 #
 # Start it with the name of a machine that you reach with ssh:
 #
@@ -64,5 +64,6 @@ train(
 )
 
 # %% [markdown]
-# After `train`, the model and the adapter file hold the merged parameters. [MLX](../mlx.md) describes the callback for
+# After `train`, the model and the adapter file hold the merged parameters. [MLX](../docs/mlx.md)
+# describes the callback for
 # mlx-lm's own `train`, and the command line.

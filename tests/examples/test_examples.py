@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from docs.example_pages import TUTORIALS
 from tests.core.launcher.commands import finish, fork
 from tests.forked_python import ForkedPython
 
@@ -18,6 +17,7 @@ pytestmark = pytest.mark.timeout(300)
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
+TUTORIALS = ("plain_loop", "lightning_text", "hf_text", "hf_sft_lora", "mlx_text")
 SEVERAL_PROCESSES = ("accelerate_loop.py", "fabric_loop.py", "torchrun_loop.py")
 UNCHANGED = "accelerate_diffusion.py"
 OTHERS = sorted(
