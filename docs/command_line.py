@@ -18,5 +18,7 @@ def render_command_line() -> str:
 
 def _format_usage(usage: re.Match[str]) -> str:
     command = usage["command"]
+    if command == "--install-completion":  # cyclopts would add the words with which this process was started
+        return f"Usage: `gradientmail {command} [OPTIONS]`"
     line = f"gradientmail {command} {BEFORE_COMMAND[command]} -- COMMAND" if command in BEFORE_COMMAND else usage[1]
     return f"Usage: `{line}`"
