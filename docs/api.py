@@ -114,7 +114,7 @@ def _format_call(name: str, definition: griffe.Class | griffe.Function) -> str:
                 lines.append("   ")
             lines[-1] += f" {word},"
         call = "\n".join([f"{name}(", *lines, ")"])
-    return f"```py\n{call}\n```"  # the tests run the blocks that are marked as `python`
+    return f"```text\n{call}\n```"  # a block of Python would be run by the tests, and reformatted by ruff
 
 
 def _format_parameter(parameter: griffe.Parameter, modules: griffe.ModulesCollection) -> str:
