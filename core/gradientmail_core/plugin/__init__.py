@@ -35,7 +35,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOU
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.log_reports import REDUCTIONS, Value, is_amount, is_storable
 from gradientmail_core.protocol.node_names import check_node_id
-from gradientmail_core.protocol.saved_state import Array, SavedState
+from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.protocol.step_shape import StepShape, make_step_mismatch
 from gradientmail_core.protocol.trainer_profile import MLX, TrainerProfile, describe_optimizer, list_rate_steps
 from gradientmail_core.protocol.training_records import Identity
@@ -103,7 +103,6 @@ __all__ = [
     "TRAINER_FOLDERS",
     "UNTOUCHED_FOLDERS",
     "Algorithm",
-    "Array",
     "AwaitedSteps",
     "BatchPart",
     "Best",

@@ -1,4 +1,4 @@
-"""Calls the loops of ``compiled_loops.c``, which make a merge about twice as fast.
+"""Calls the loops of ``compiled_loops.c``, which make a merge about three times as fast.
 
 They are compiled at installation, if there is a C compiler. Each function here returns False if they weren't, or if its
 arrays don't suit them. The caller then computes the same with numpy. Values decode to the same bits either way; sums
