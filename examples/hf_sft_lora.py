@@ -83,5 +83,4 @@ trainer.train()
 
 # %% [markdown]
 # After `train`, the adapters are the merged ones. The guide for [Hugging Face](../docs/huggingface.md)
-# covers checkpoints,
-# the Hub and GRPO.
+# covers checkpoints, the Hub and GRPO.

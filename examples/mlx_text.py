@@ -65,5 +65,4 @@ train(
 
 # %% [markdown]
 # After `train`, the model and the adapter file hold the merged parameters. [MLX](../docs/mlx.md)
-# describes the callback for
-# mlx-lm's own `train`, and the command line.
+# describes the callback for mlx-lm's own `train`, and the command line.

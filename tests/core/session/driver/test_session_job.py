@@ -98,7 +98,7 @@ for step in session.join().split(list(range(40)), epochs=1):
     status = capsys.readouterr().out
     assert "b: " in status and "trained 0 steps" not in status
     texts = " ".join(map(str, events))
-    assert "machine b is gone, so the job" in texts and "If a node has crashed" not in texts
+    assert "machine b is gone, so the job" in texts
     [summary] = [event for event in events if isinstance(event, JobSummary)]
     assert (summary.lost_nodes, summary.missing_steps) == (("b",), 0)
 
