@@ -25,14 +25,14 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
-from gradientmail_core.diloco.aggregator.rejected_updates import check_snapshot
-from gradientmail_core.diloco.ledger.latest_commit import make_initial_commit
-from gradientmail_core.diloco.saved_counters import parse_checkpoint, resume_from
-from gradientmail_core.engine.run import Run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.invitations_and_keys import Invitation, parse_invitation
 from gradientmail_core.mailbox.signing_and_encryption import expand_key, seal, unseal
+from gradientmail_core.membership.run import Run
+from gradientmail_core.node.aggregator.rejected_updates import check_snapshot
+from gradientmail_core.node.ledger.latest_commit import make_initial_commit
+from gradientmail_core.node.saved_counters import parse_checkpoint, resume_from
 from gradientmail_core.protocol.committed_payloads import parse_section
 from gradientmail_core.protocol.forged_numbers import Schedule, limit_record
 from gradientmail_core.protocol.fragment_plan import manifest_layouts

@@ -12,8 +12,8 @@ import asyncio
 from dataclasses import dataclass, replace
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, find_full_version, load_version
 from gradientmail_core.mailbox.prices import R2
+from gradientmail_core.node.rounds.commit_reader import VersionSource, find_full_version, load_version
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import parse_commit_round

@@ -22,7 +22,7 @@ import torch
 from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.partition import ByBytes
-from gradientmail_core.diloco.learner.aligner import Aligner, AlignmentPolicy
+from gradientmail_core.node.learner.aligner import Aligner, AlignmentPolicy
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import read_fragment
 from gradientmail_core.utils import large_arrays

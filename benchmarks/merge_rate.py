@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.algorithms.default_codec import FORMATS
-from gradientmail_core.diloco.rounds.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import R2, S3
+from gradientmail_core.node.rounds.merge_cost import MergeCost
 from gradientmail_core.tools.plan.forecast import forecast_job
 from gradientmail_core.tools.plan.processor import estimate_work_seconds
 from gradientmail_core.tools.plan.request import LATENCIES, PlanRequest

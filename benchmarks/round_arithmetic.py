@@ -25,8 +25,8 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Contribution
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge
 from gradientmail_core.algorithms.reduction import sum_encoded_squares
-from gradientmail_core.diloco.learner.aligner import subtract_like_model, subtract_part
-from gradientmail_core.diloco.rounds.commit_reader import apply_change
+from gradientmail_core.node.learner.aligner import subtract_like_model, subtract_part
+from gradientmail_core.node.rounds.commit_reader import apply_change
 from gradientmail_core.tensors.changes import encode_change
 from gradientmail_core.tensors.codecs import F32, Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment

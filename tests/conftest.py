@@ -25,10 +25,10 @@ from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.session.trainings import command_history, earlier_trainings, evidence
 from gradientmail_core.utils.launch_environment import ASSIGNED_MAILBOXES, LAUNCHED, START
 from gradientmail_core.utils.loaded_files import LOADED_FILES
-from tests.core.engine import parts
-from tests.core.gossip import parts as gossip_parts
 from tests.core.hosts.lab import SSHD, Lab, open_lab
 from tests.core.mailbox.servers import MEMORY, WEED, AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
+from tests.core.membership import parts
+from tests.core.modes.gossip import parts as gossip_parts
 from tests.simulator.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.sweeps import mark_other_cases
 from tests.unfused_mlx import stop_fusing

@@ -32,7 +32,7 @@ MUTABLE_DATACLASSES = {
 }
 
 # Layers of the core that measure time with the clock they are given.
-INJECTED_CLOCK = ("engine", "diloco", "gossip", "protocol", "algorithms")
+INJECTED_CLOCK = ("membership", "node", "modes/gossip", "protocol", "algorithms")
 
 FORBIDDEN_IMPORTS = {"pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve", "joblib"}
 FORBIDDEN_CALLS = {"eval", "exec", "__import__", "torch.load", "yaml.load", "numpy.load", "np.load", "os.system"}

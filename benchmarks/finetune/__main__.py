@@ -30,7 +30,7 @@ from benchmarks.finetune.offers import format_offers
 from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, Method, Rows, Timing, Trial, append_row, read_rows
 from benchmarks.finetune.tables import format_ablation, format_grid, format_methods
 from benchmarks.finetune.tasks import TASKS, Half
-from gradientmail_core.algorithms.job_rules import WITHOUT
+from gradientmail_core.algorithms.job.rules import WITHOUT
 
 FILTERS = {"task": tuple(TASKS), "method": get_args(Method), "timing": get_args(Timing), "nodes": (1, *FLEETS, 16, 32)}
 

@@ -12,8 +12,8 @@ from typing import Final
 from gradientmail_core import events
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
-from gradientmail_core.diloco.learner.messages import LoadedCommit
-from gradientmail_core.diloco.rounds.merge_cost import guess_delta_codec
+from gradientmail_core.node.learner.messages import LoadedCommit
+from gradientmail_core.node.rounds.merge_cost import guess_delta_codec
 
 PARTS: Final = 10
 

@@ -30,7 +30,7 @@ from gradientmail_core import DiLoCo, FactoredGossip, WeightedMean
 from gradientmail_core.adapters.torch.model import TorchModel
 from gradientmail_core.adapters.torch.optimizers import ModelOptimizers
 from gradientmail_core.adapters.torch.step_scaling import ScaledOptimizers
-from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
+from gradientmail_core.algorithms.job.rules import RULES, WITHOUT
 from gradientmail_core.mailbox import prices
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.memory import MemoryMailbox

@@ -37,7 +37,14 @@ from gradientmail_core.algorithms.gossip_partners import (
     compute_mean,
 )
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
-from gradientmail_core.gossip.learner import GossipLearner, MixedGradients, MixedStart, Rejoin, RoundEnd, RoundStart
+from gradientmail_core.modes.gossip.learner import (
+    GossipLearner,
+    MixedGradients,
+    MixedStart,
+    Rejoin,
+    RoundEnd,
+    RoundStart,
+)
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 

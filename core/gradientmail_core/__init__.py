@@ -4,7 +4,8 @@ The packages, from the bottom up:
 
 * ``mailbox``: the stores, behind get, put, create, list and delete.
 * ``protocol``: the names and contents of the objects in a mailbox.
-* ``diloco``: a running node, with its ``learner``, its ``syncer`` and its ``aggregator``.
+* ``membership``: how a node finds and joins a run, and sees the others.
+* ``node``: a running node, with its ``learner``, its ``syncer`` and its ``aggregator``.
 * ``job``: decides which node trains which step.
 * ``session``: what a training loop calls. The trainers' plugins reach it through ``plugin``.
 * ``launcher`` and ``hosts``: ``gradientmail run``, on this computer and over ssh.
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from gradientmail_core.algorithms.merge import Mean, Median, Rda, TrimmedMean, WeightedMean
     from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
     from gradientmail_core.algorithms.partition import ByBytes, Strided
-    from gradientmail_core.engine.token_accounting import TokenAccounting
     from gradientmail_core.errors import (
         ConfigurationError,
         DiskFailed,
@@ -49,7 +49,8 @@ if TYPE_CHECKING:
     from gradientmail_core.events import Event, log_event
     from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MemoryMailbox, MeteredMailbox, open_mailbox
     from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
-    from gradientmail_core.patterns.shared_queue import SharedQueue
+    from gradientmail_core.membership.token_accounting import TokenAccounting
+    from gradientmail_core.modes.patterns.shared_queue import SharedQueue
     from gradientmail_core.script_hosts.hosts import Hosts
     from gradientmail_core.session import Session, announce_preemption, load_latest
     from gradientmail_core.session.outputs.once import is_first
@@ -119,14 +120,14 @@ __getattr__ = import_on_use(
         "algorithms.merge": "Mean Median Rda TrimmedMean WeightedMean",
         "algorithms.outer_optimizers": "SGD Adam HeavyBall Isotropic Nesterov",
         "algorithms.partition": "ByBytes Strided",
-        "engine.token_accounting": "TokenAccounting",
+        "membership.token_accounting": "TokenAccounting",
         "errors": "ConfigurationError DiskFailed GradientMailError MailboxDenied MailboxError "
         "MailboxUnavailable RankLost RunFinished RunMismatch SchemaMismatch SessionClosed "
         "SessionFailed WaitTimeout",
         "events": "Event log_event",
         "mailbox": "DirectoryMailbox Mailbox MemoryMailbox MeteredMailbox open_mailbox",
         "mailbox.objectstore": "Credentials S3Mailbox",
-        "patterns.shared_queue": "SharedQueue",
+        "modes.patterns.shared_queue": "SharedQueue",
         "script_hosts.hosts": "Hosts",
         "session": "Session announce_preemption load_latest",
         "session.outputs.once": "is_first",

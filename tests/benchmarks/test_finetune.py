@@ -18,7 +18,7 @@ from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
 from benchmarks.finetune.tables import format_ablation, format_grid
 from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
-from gradientmail_core.algorithms.job_rules import WITHOUT
+from gradientmail_core.algorithms.job.rules import WITHOUT
 from gradientmail_core.mailbox.prices import S3
 from tests.tiny_pretrained import save_tiny_model
 

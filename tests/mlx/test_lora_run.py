@@ -17,8 +17,8 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import load
 
 from gradientmail_core.adapters.mlx.model import MlxModel
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.mailbox import DirectoryMailbox
+from gradientmail_core.node.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.utils.clock import SystemClock
 from tests.forked_python import ForkedPython

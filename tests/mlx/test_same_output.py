@@ -14,7 +14,7 @@ from mlx.utils import tree_flatten
 
 import gradientmail_core as gm
 from gradientmail_core.adapters import adapt_model
-from gradientmail_core.engine.same_output import MAX_TOLERANCE, OutputGap
+from gradientmail_core.membership.same_output import MAX_TOLERANCE, OutputGap
 from gradientmail_core.tools.cli.adapter_folder import SHARED_MODEL_TYPES
 from tests.mlx.pairs import add_mlx, add_peft, join, load_mlx, load_torch, move_weights, save_base
 

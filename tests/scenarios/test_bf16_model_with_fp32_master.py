@@ -9,11 +9,11 @@ import pytest
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
-from gradientmail_core.diloco.learner import aligner
+from gradientmail_core.node.learner import aligner
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
-from tests.core.engine.parts import Place
+from tests.core.membership.parts import Place
 from tests.simulator.node import ToyModel, wait_until_done
 from tests.simulator.stored_run import read_commit_log
 from tests.simulator.tests.committed_parameters import read_committed_parameters

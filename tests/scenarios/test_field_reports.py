@@ -17,7 +17,7 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Body, CreateOutcome
 from gradientmail_core.protocol.commit_log import commit_round
 from gradientmail_core.protocol.keys import parse_blob_round
-from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, create_test_run, make_latest_commit, make_next_record
+from tests.core.membership.parts import SETTINGS, TIMEOUTS, Place, create_test_run, make_latest_commit, make_next_record
 from tests.simulator.node import SimulatedNode, ToyModel, wait_until_done
 from tests.simulator.store import NetworkConditions, SimulatedStore
 from tests.simulator.stored_run import find_broken_links, read_commit_log

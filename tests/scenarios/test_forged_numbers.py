@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.ledger.latest_commit import make_initial_commit
 from gradientmail_core.events import ObjectIgnored
+from gradientmail_core.node.ledger.latest_commit import make_initial_commit
 from gradientmail_core.protocol.commit_log import commit_round
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState, SnapshotKey, parse_live_key
 from gradientmail_core.protocol.records import RoundRecord, digest
-from tests.core.engine.parts import (
+from tests.core.membership.parts import (
     INCARNATION,
     Place,
     create_test_run,

@@ -16,8 +16,8 @@ from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Peers
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, HeavyBall, Nesterov
-from gradientmail_core.gossip.learner import GossipLearner, MixedGradients, MixedStart, Rejoin
 from gradientmail_core.mailbox import MemoryMailbox
+from gradientmail_core.modes.gossip.learner import GossipLearner, MixedGradients, MixedStart, Rejoin
 from tests.core.algorithms.mixing_theory import contraction_factor, mixing_matrix
 from tests.forked_python import ForkedPython
 from tests.simulator.gossip_node import NoisyQuadratic, SimulatedGossipNode

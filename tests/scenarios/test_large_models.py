@@ -13,7 +13,7 @@ from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.payload import Malformed, encode_payload, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec
 from gradientmail_core.tensors.zstd_compression import compress, decompress
-from tests.core.engine.parts import make_run
+from tests.core.membership.parts import make_run
 from tests.simulator.node import ToyModel
 
 

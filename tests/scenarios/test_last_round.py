@@ -3,8 +3,8 @@
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.diloco.rounds.snapshots import EncodedSnapshot
 from gradientmail_core.mailbox.memory import MemoryMailbox
+from gradientmail_core.node.rounds.snapshots import EncodedSnapshot
 from tests.simulator.node import SimulatedNode, wait_until_done
 from tests.simulator.store import NetworkConditions, SimulatedStore
 from tests.simulator.stored_run import read_commit_log

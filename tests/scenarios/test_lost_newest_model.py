@@ -3,7 +3,7 @@
 import pytest
 
 from gradientmail_core import DiLoCo, FactoredGossip
-from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import BLOBS, blob_prefix, parse_blob_round
 from gradientmail_core.session.runtime.nodes import download_parameters

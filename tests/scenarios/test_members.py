@@ -13,14 +13,14 @@ from random import Random
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.engine.membership import Membership
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, MailboxUnavailable, RunMismatch
 from gradientmail_core.events import Event, SessionSummary
 from gradientmail_core.mailbox import CreateOutcome, DirectoryMailbox, MemoryMailbox
 from gradientmail_core.mailbox.invitations_and_keys import Invitation, parse_invitation
 from gradientmail_core.mailbox.protected import COPIES, ProtectedMailbox
 from gradientmail_core.mailbox.signing_and_encryption import seal, tag_name
+from gradientmail_core.membership.membership import Membership
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.node_names import name_node

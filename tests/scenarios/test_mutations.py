@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.due_steps import first_due_after
-from gradientmail_core.diloco.aggregator import aggregator, commit_builder, rejected_updates
-from gradientmail_core.diloco.aggregator.aggregator import Aggregator
-from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
-from gradientmail_core.diloco.syncer import follower
-from gradientmail_core.diloco.syncer.old_version_cleanup import GarbageCollector
-from gradientmail_core.engine.membership import Membership
-from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.mailbox import Body, CreateOutcome, MemoryMailbox
+from gradientmail_core.membership.membership import Membership
+from gradientmail_core.membership.run_view import RunView
+from gradientmail_core.node.aggregator import aggregator, commit_builder, rejected_updates
+from gradientmail_core.node.aggregator.aggregator import Aggregator
+from gradientmail_core.node.ledger.latest_commit import LatestCommit
+from gradientmail_core.node.syncer import follower
+from gradientmail_core.node.syncer.old_version_cleanup import GarbageCollector
 from gradientmail_core.protocol import commit_log
 from gradientmail_core.protocol.create_once import AlreadyExists, Created, CreateResult, create_once
 from gradientmail_core.protocol.keys import HeartbeatKey, commit_key, parse_blob_round

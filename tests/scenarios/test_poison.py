@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradientmail_core.diloco.rounds.snapshots import SNAPSHOT_METADATA
+from gradientmail_core.node.rounds.snapshots import SNAPSHOT_METADATA
 from gradientmail_core.protocol.committed_payloads import get_section
 from gradientmail_core.protocol.keys import SnapshotKey
 from gradientmail_core.protocol.records import Estimates, RoundRecord
@@ -14,7 +14,7 @@ from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.payload import Malformed, encode_payload, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-from tests.core.engine.parts import SETTINGS, Bench, Place, make_snapshot_body
+from tests.core.membership.parts import SETTINGS, Bench, Place, make_snapshot_body
 from tests.simulator.virtual_time import VirtualLoop
 from tests.virtual import in_virtual_time
 

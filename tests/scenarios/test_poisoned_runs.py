@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.rounds.snapshots import SNAPSHOT_METADATA
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox
+from gradientmail_core.node.rounds.snapshots import SNAPSHOT_METADATA
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.keys import (
     ClaimKey,
@@ -30,7 +30,7 @@ from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.payload import Malformed, Payload, encode_payload, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-from tests.core.engine.parts import SETTINGS, Place, make_run
+from tests.core.membership.parts import SETTINGS, Place, make_run
 from tests.simulator.stored_run import read_manifest
 from tests.simulator.virtual_time import VirtualLoop
 from tests.virtual import in_virtual_time

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.node import Node
 from gradientmail_core.events import CommitSkipped
 from gradientmail_core.mailbox import MemoryMailbox, MeteredMailbox
 from gradientmail_core.mailbox.request_counter import Usage
+from gradientmail_core.node.node import Node
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import CommitHintKey
-from tests.core.engine.parts import Place, commit_next_round, create_test_run, make_latest_commit
+from tests.core.membership.parts import Place, commit_next_round, create_test_run, make_latest_commit
 from tests.simulator.node import SimulatedNode, ToyModel
 from tests.simulator.store import NetworkConditions, SimulatedStore
 from tests.simulator.stored_run import find_broken_links, read_commit_log

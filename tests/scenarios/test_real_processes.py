@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.mailbox import DirectoryMailbox
+from gradientmail_core.node.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.strict_json import Rejected

@@ -23,7 +23,7 @@ from gradientmail_core.session.runtime.signed_objects import RUN_CONTENTS
 from gradientmail_core.tensors.payload import Malformed
 from gradientmail_core.tensors.zstd_compression import decompress_if_needed
 from gradientmail_core.utils.clock import SystemClock
-from tests.core.engine.parts import SETTINGS, Place
+from tests.core.membership.parts import SETTINGS, Place
 from tests.forked_python import ForkedPython
 from tests.simulator.node import SimulatedNode, wait_until_done
 from tests.simulator.stored_run import read_commit_log

@@ -8,7 +8,7 @@ import pytest
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import RoundCommitted, RoundTakenOver
-from tests.core.engine.parts import TIMEOUTS, Place
+from tests.core.membership.parts import TIMEOUTS, Place
 from tests.simulator.node import wait_until_done
 from tests.simulator.stored_run import find_broken_links, read_commit_log
 from tests.simulator.tests.committed_parameters import read_committed_parameters

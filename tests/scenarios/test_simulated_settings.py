@@ -10,7 +10,7 @@ import pytest
 from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall
-from tests.core.engine.parts import Place
+from tests.core.membership.parts import Place
 from tests.simulator.node import SimulatedNode, wait_until_done
 from tests.simulator.stored_run import find_broken_links, read_commit_log
 from tests.simulator.tests.committed_parameters import read_committed_parameters

@@ -6,7 +6,7 @@ import pytest
 
 from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
 from gradientmail_core.protocol.job_records import Job
-from tests.core.diloco.large_runs import LargeRun
+from tests.core.node.large_runs import LargeRun
 from tests.simulator.node import wait_until_done
 from tests.simulator.virtual_time import run_virtually
 

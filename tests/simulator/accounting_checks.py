@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from gradientmail_core.diloco.learner.counters import compute_fragment_tokens
+from gradientmail_core.node.learner.counters import compute_fragment_tokens
 from gradientmail_core.protocol.records import Participant, RoundRecord
 from tests.simulator.node import NodeProcess, SimulatedNode
 

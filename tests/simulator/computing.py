@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from gradientmail_core.diloco.aggregator.commit_builder import AggregationResult
-from gradientmail_core.diloco.rounds.snapshots import EncodedSnapshot
+from gradientmail_core.node.aggregator.commit_builder import AggregationResult
+from gradientmail_core.node.rounds.snapshots import EncodedSnapshot
 from gradientmail_core.tools.plan.processor import ENCODE_SECONDS, MERGE_SECONDS, PASS_SECONDS
 from tests.simulator.virtual_time import VirtualClock, VirtualLoop
 

@@ -16,11 +16,11 @@ from functools import partial
 
 import numpy as np
 
-from gradientmail_core.diloco.node import Node
 from gradientmail_core.job.evaluation_plan import KEPT_FOR_OTHERS, EvaluationPlan
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import JobShare, Work
+from gradientmail_core.node.node import Node
 from gradientmail_core.protocol.decision_log import Monitor, Result
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray

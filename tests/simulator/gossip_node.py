@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.gossip.learner import GossipLearner
-from gradientmail_core.gossip.node import GossipNode
+from gradientmail_core.modes.gossip.learner import GossipLearner
+from gradientmail_core.modes.gossip.node import GossipNode
 from gradientmail_core.tensors.model import FlatArray
 from tests.simulator.node import WAIT_POLL_SECONDS, SimulatedProcess, ToyModel
 

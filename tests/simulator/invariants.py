@@ -30,12 +30,12 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
-from gradientmail_core.diloco.learner.messages import LoadedCommit, Snapshot
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_parameters
-from gradientmail_core.engine.initial_model_transfer import BaseReader, list_held_parts
 from gradientmail_core.errors import SessionFailed
 from gradientmail_core.events import Event, NodeGone, RoundTakenOver, SnapshotRefused
 from gradientmail_core.mailbox.memory import MemoryMailbox
+from gradientmail_core.membership.initial_model_transfer import BaseReader, list_held_parts
+from gradientmail_core.node.learner.messages import LoadedCommit, Snapshot
+from gradientmail_core.node.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.keys import MANIFEST, SnapshotKey, commit_key, parse_live_key
 from gradientmail_core.protocol.records import Participant, RoundRecord, Section, digest

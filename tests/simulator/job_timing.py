@@ -12,8 +12,8 @@ from typing import Final
 
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.node import Node
 from gradientmail_core.mailbox.base import Body
+from gradientmail_core.node.node import Node
 from gradientmail_core.protocol.base_parts import SMALL_SHARE
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import BASE

@@ -7,9 +7,9 @@
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_version
-from gradientmail_core.diloco.syncer.kept_models import SWEEP_SECONDS, SWEEP_VERSIONS
 from gradientmail_core.job.saving import find_saved_step
+from gradientmail_core.node.rounds.commit_reader import VersionSource, load_version
+from gradientmail_core.node.syncer.kept_models import SWEEP_SECONDS, SWEEP_VERSIONS
 from gradientmail_core.protocol.kept_records import KeptList, KeptModel, kept_key, make_empty_list, parse_kept_list
 from gradientmail_core.protocol.keys import BLOBS, commit_key, parse_blob_round
 from gradientmail_core.protocol.strict_json import Rejected

@@ -13,26 +13,25 @@ from typing import Any, ClassVar, Self
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
-from gradientmail_core.algorithms.job_rules import RULES, JobRules
+from gradientmail_core.algorithms.job.rate import UNSCALED, Scaling
+from gradientmail_core.algorithms.job.rules import RULES, JobRules
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
-from gradientmail_core.diloco.job_worker import JobWorker
-from gradientmail_core.diloco.learner.aligner import AlignmentPolicy
-from gradientmail_core.diloco.learner.learner import Learner
-from gradientmail_core.diloco.learner.messages import LoadedCommit, Snapshot
-from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.diverged_nodes import make_divergence_error
-from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT, LearnerInterface, Leaving
-from gradientmail_core.engine.node_base import NodeBase
-from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
-from gradientmail_core.engine.roles import Role
-from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Event
 from gradientmail_core.job.share import JobShare, Work
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
+from gradientmail_core.membership.learner_interface import STEP_TIMES_KEPT, LearnerInterface, Leaving
+from gradientmail_core.membership.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
+from gradientmail_core.membership.roles import Role
+from gradientmail_core.membership.run import Host
+from gradientmail_core.node.job_worker import JobWorker
+from gradientmail_core.node.learner.aligner import AlignmentPolicy
+from gradientmail_core.node.learner.learner import Learner
+from gradientmail_core.node.learner.messages import LoadedCommit, Snapshot
+from gradientmail_core.node.node import Node
+from gradientmail_core.node.node_base import NodeBase, make_divergence_error
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.run_guard import RunGuard

@@ -24,8 +24,8 @@ from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.gossip_partners import All, Mix, Nothing, Pair, Peers
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.events import Event, GossipRoundFinished
-from gradientmail_core.gossip.garbage_collection import find_kept_means
-from gradientmail_core.gossip.roster import ROUNDS_PER_GLOBAL_MEAN, GossipListing
+from gradientmail_core.modes.gossip.garbage_collection import find_kept_means
+from gradientmail_core.modes.gossip.roster import ROUNDS_PER_GLOBAL_MEAN, GossipListing
 from gradientmail_core.protocol.gossip_records import GOSSIP, MeanKey, RosterKey, ShareKey, parse_gossip_key, parse_mean
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST

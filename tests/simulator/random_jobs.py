@@ -23,11 +23,11 @@ import numpy as np
 
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
-from gradientmail_core.algorithms.job_rate import UNSCALED
+from gradientmail_core.algorithms.job.rate import UNSCALED
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, SGD
-from gradientmail_core.diloco.learner.messages import Snapshot
 from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.node.learner.messages import Snapshot
 from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, parse_assignment
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet

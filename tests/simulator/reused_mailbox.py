@@ -15,11 +15,11 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import logger
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Mailbox, MailboxWrapper
 from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.run_guard import TRUST_SECONDS, URGENT

@@ -12,7 +12,7 @@ from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, Isotropic, Nesterov
-from gradientmail_core.engine.roles import Role
+from gradientmail_core.membership.roles import Role
 from tests.simulator.store import NetworkConditions
 
 FAULT_SECONDS = 24.0  # all faults begin within this time

@@ -10,8 +10,8 @@ from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import choose_interval
 from gradientmail_core.algorithms.settings_json import change_setting
-from gradientmail_core.diloco.rounds.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import Prices
+from gradientmail_core.node.rounds.merge_cost import MergeCost
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.tools.plan.request import PlanRequest
 from gradientmail_core.utils.units import SECONDS_PER_DAY

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from gradientmail_core import Session
-from gradientmail_core.engine import pulse
 from gradientmail_core.events import JobSummary, NodeSilent, SessionSummary
+from gradientmail_core.membership import pulse
 from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.utils.user_text import LAUNCHED
 from tests.simulator.node import ToyModel

@@ -12,7 +12,7 @@ from torch.optim import optimizer as torch_optimizer
 from torch.utils.data._utils import signal_handling
 
 from gradientmail_core import Session
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 from gradientmail_core.session.driver.step_rates import StepRates
 from tests.toys.node import Node
 from tests.toys.plugins import PLUGINS, TORCH, TRAINERS

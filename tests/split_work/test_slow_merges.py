@@ -12,8 +12,8 @@ PROGRAM = """
 import sys
 import time
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from gradientmail_core.algorithms.job_step import JobStep
-from gradientmail_core.diloco.learner.aligner import Aligner
+from gradientmail_core.algorithms.job.step import JobStep
+from gradientmail_core.node.learner.aligner import Aligner
 from tests.toys.node import Node
 from tests.toys.toy import Toy
 

@@ -4,6 +4,7 @@
 * ``mlx/``: MLX's models, optimizers and checkpoints.
 * ``data/``: decides which samples a node reads, in which order, and in which batches.
 * ``description/``: describes a model and its training, so that nodes can compare theirs when they join.
+* ``script_reader/``: the only code that reads a script's source.
 
 Read ``framework_choice.py`` first, which chooses the adapter for a model, and then ``torch/model.py``.
 """

@@ -13,10 +13,9 @@ JSON. Export it from ``gradientmail_core/__init__.py``, and register it:
 * A merge implements ``Merge``, and goes into ``_CLASSES`` in ``merge.py``. ``reduction.py`` has the arithmetic.
 * An outer optimizer implements ``OuterOptimizer``, and goes into ``_CLASSES`` in ``outer_optimizers.py``.
 * An alignment goes into the union ``Alignment`` and into ``align()`` in ``alignment.py``. Also check
-  ``gradientmail_core/diloco/learner/aligner.py``, which applies it and has shortcuts for some alignments.
+  ``gradientmail_core/node/learner/aligner.py``, which applies it and has shortcuts for some alignments.
 
 A preset is a class method of ``DiLoCo``, and gets its command-line name in ``choices.py``.
 
-``job_*.py`` hold the rules of a *shared job*, in which the nodes divide the steps of one training.
-``docs/job-rules.md`` has their equations. ``gossip*.py`` are for runs in which each node keeps its own model.
+``job/`` has the rules of a shared job. ``gossip*.py`` are for runs in which each node keeps its own model.
 """

@@ -10,20 +10,20 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from gradientmail_core.algorithms.default_codec import count_bytes
-from gradientmail_core.diloco.aggregator.full_copy_upload import JOINING_CHANGES
-from gradientmail_core.diloco.rounds.commit_reader import (
+from gradientmail_core.inspect.gc_rules import MailboxContents
+from gradientmail_core.inspect.run_reader import RunContents
+from gradientmail_core.membership.lost_objects import MIN_FAILED_READS
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.store_capabilities import adapt_mailbox, capabilities_from
+from gradientmail_core.node.aggregator.full_copy_upload import JOINING_CHANGES
+from gradientmail_core.node.rounds.commit_reader import (
     Chain,
     VersionSource,
     find_chains,
     find_full_version,
     load_chain,
 )
-from gradientmail_core.diloco.syncer.old_version_cleanup import PARAMETER_SECTIONS
-from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from
-from gradientmail_core.inspect.gc_rules import MailboxContents
-from gradientmail_core.inspect.run_reader import RunContents
+from gradientmail_core.node.syncer.old_version_cleanup import PARAMETER_SECTIONS
 from gradientmail_core.protocol.committed_payloads import content_digest, encode_section, get_section
 from gradientmail_core.protocol.copy_records import record_copy
 from gradientmail_core.protocol.create_once import Created, create_once

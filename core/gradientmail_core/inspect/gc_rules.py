@@ -29,19 +29,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from gradientmail_core.diloco.syncer.old_version_cleanup import read_referenced_payloads
-from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
-from gradientmail_core.engine.optimizer_handover import HANDOVERS, find_free_handovers, parse_handover_key
-from gradientmail_core.engine.presence import HEARTBEATS_KEPT
-from gradientmail_core.engine.remote_checkpoint_storage import REMOTE_CHECKPOINTS, parse_checkpoint_key
-from gradientmail_core.engine.run import Host
-from gradientmail_core.gossip.garbage_collection import MEANS_KEPT, ROUNDS_KEPT, find_kept_means, find_old_keys
-from gradientmail_core.gossip.roster import GossipListing
-from gradientmail_core.gossip.shares import payload_number
 from gradientmail_core.inspect.run_reader import NodeActivity, RunContents, find_node_activity, list_objects, read_run
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.doctor_checks import DOCTOR_PREFIX
+from gradientmail_core.membership.lost_objects import MIN_FAILED_READS
+from gradientmail_core.membership.optimizer_handover import HANDOVERS, find_free_handovers, parse_handover_key
+from gradientmail_core.membership.presence import HEARTBEATS_KEPT
+from gradientmail_core.membership.remote_checkpoint_storage import REMOTE_CHECKPOINTS, parse_checkpoint_key
+from gradientmail_core.membership.run import Host
+from gradientmail_core.modes.gossip.garbage_collection import MEANS_KEPT, ROUNDS_KEPT, find_kept_means, find_old_keys
+from gradientmail_core.modes.gossip.roster import GossipListing
+from gradientmail_core.modes.gossip.shares import payload_number
+from gradientmail_core.node.syncer.old_version_cleanup import read_referenced_payloads
 from gradientmail_core.protocol.gossip_records import GOSSIP, GossipKey, MeanKey, parse_gossip_key
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import MAX_JOINING_LEASES
 from gradientmail_core.protocol.job_records import find_newer_assignment

@@ -8,12 +8,12 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome, OutcomeReader
 from gradientmail_core.inspect.run_reader import list_objects
 from gradientmail_core.inspect.status_data import count_progress, read_data_unit
 from gradientmail_core.mailbox.base import Entry
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.job_records import Assignment, find_newer_assignment
 from gradientmail_core.protocol.keys import COMMITS, LIVE, commit_key, parse_commit_round

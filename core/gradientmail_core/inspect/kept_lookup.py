@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from gradientmail_core.diloco.ledger.job_ledger import intersect
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_version
-from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.inspect.status_data import count_job_steps
+from gradientmail_core.membership.lost_objects import MIN_FAILED_READS
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun
+from gradientmail_core.node.ledger.job_ledger import intersect
+from gradientmail_core.node.rounds.commit_reader import VersionSource, load_version
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
 from gradientmail_core.protocol.decision_log import find_best, read_decisions
 from gradientmail_core.protocol.job_records import Assignment, find_newer_assignment

@@ -7,7 +7,6 @@ from itertools import accumulate
 
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
-from gradientmail_core.diloco.rounds.merge_cost import guess_delta_codec
 from gradientmail_core.events import DATA_UNIT, REFUSAL_EXPLANATIONS, join_names
 from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
 from gradientmail_core.inspect.history import Merge, RunHistory
@@ -23,6 +22,7 @@ from gradientmail_core.inspect.status_data import (
 )
 from gradientmail_core.inspect.time_left import format_time_left
 from gradientmail_core.mailbox.prices import Prices, find_prices
+from gradientmail_core.node.rounds.merge_cost import guess_delta_codec
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import TRAINING_STATES
 from gradientmail_core.protocol.keys import NodeState, SnapshotKey, parse_blob_round, parse_live_key
 from gradientmail_core.tensors.schema import FragmentLayout

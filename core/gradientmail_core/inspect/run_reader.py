@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
-from gradientmail_core.gossip.roster import GossipListing
 from gradientmail_core.mailbox.base import Entry, Mailbox
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
+from gradientmail_core.modes.gossip.roster import GossipListing
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.gossip_records import (

@@ -5,10 +5,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
 from gradientmail_core.algorithms.diloco import parse_diloco
-from gradientmail_core.diloco.ledger.job_ledger import intersect
-from gradientmail_core.diloco.rounds.merge_cost import MergeCost, guess_delta_codec
-from gradientmail_core.engine.pulse import SILENT_PULSES, choose_pulse_interval
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import DATA_UNIT
 from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
@@ -25,6 +21,10 @@ from gradientmail_core.inspect.time_left import estimate_seconds_left
 from gradientmail_core.job.ending import describe_endings, read_endings
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.mailbox.prices import Prices, find_prices
+from gradientmail_core.membership.pulse import SILENT_PULSES, choose_pulse_interval
+from gradientmail_core.membership.run import Host
+from gradientmail_core.node.ledger.job_ledger import intersect
+from gradientmail_core.node.rounds.merge_cost import MergeCost, guess_delta_codec
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     LEARNING_STATES,

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from gradientmail_core.engine.pulse import PULSE_SECONDS, SILENT_PULSES
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.inspect.run_reader import find_node_activity, list_objects
+from gradientmail_core.membership.pulse import PULSE_SECONDS, SILENT_PULSES
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.keys import HEARTBEATS
 from gradientmail_core.utils.units import SECONDS_PER_DAY
 

@@ -7,10 +7,10 @@ same step. An assignment only divides the work: the commits alone say which step
 from collections.abc import Callable
 from dataclasses import replace
 
-from gradientmail_core.engine.run import Run
-from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.job.checks import check_continues
+from gradientmail_core.membership.run import Run
+from gradientmail_core.membership.run_view import RunView
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.job_records import (
     Assignment,

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.algorithms.job_rules import RULES, JobRules
+from gradientmail_core.algorithms.job.rules import RULES, JobRules
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 

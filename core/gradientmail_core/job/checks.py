@@ -6,10 +6,10 @@ from typing import Final
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.engine.roles import Role
-from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import ConfigurationError, MailboxUnsupported, RunMismatch
 from gradientmail_core.events import Event, FragmentAligned, WorkRepeated, suggest_url
+from gradientmail_core.membership.roles import Role
+from gradientmail_core.membership.run import Host, Run
 from gradientmail_core.protocol.job_records import Job
 
 STORED_MODE: Final = "The run in this mailbox has split_work=False, so each machine makes all steps."

@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail_core.engine.run import Run
-from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.job import claim_sizes
 from gradientmail_core.job.assignment_log import AssignmentLog
 from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.capacity import Capacity
 from gradientmail_core.job.other_holders import Merges, OtherHolders, Process
 from gradientmail_core.job.step_times import SLOWDOWN_FACTOR, StepTimes
+from gradientmail_core.membership.run import Run
+from gradientmail_core.membership.run_view import RunView
 from gradientmail_core.protocol.job_records import Assignment, Holder, Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.utils.clock import DeadlineExceeded

@@ -9,7 +9,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import EvaluationTakenOver, JobStopped
 from gradientmail_core.job import evaluation_plan
 from gradientmail_core.job.claims import JobClaims
@@ -22,6 +21,7 @@ from gradientmail_core.job.evaluation_plan import (
 )
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.script_weights import ScriptWeights
+from gradientmail_core.membership.run_view import RunView
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.decision_log import (
     Claim,

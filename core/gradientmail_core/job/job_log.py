@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxError
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.job.log_history import Entry, LogHistory, Totals
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.log_reports import (
     MAX_ITEMS,

@@ -7,9 +7,9 @@ a merge. So its event loop watches the training thread, and offers the other ste
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.job.capacity import CLEARLY_FASTER, QUICK_MERGE_SECONDS
 from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.membership.run_view import RunView
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet

@@ -2,8 +2,8 @@
 
 import math
 
-from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.membership.run_view import RunView
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.order_records import agree_on_bytes
 from gradientmail_core.utils.polling import PAUSED

@@ -12,9 +12,9 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.job.script_weights import WEIGHTS, ScriptWeights
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.strict_json import Rejected
 
 NAME: Final = re.compile(r"object-(\d{10,})-([0-9a-f]{64})")

@@ -19,10 +19,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, Protocol
 
-from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
-from gradientmail_core.engine.pulse import SILENT_PULSES
-from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import JobStepsFreed, join_names
+from gradientmail_core.membership.presence import MAX_LATE_HEARTBEATS
+from gradientmail_core.membership.pulse import SILENT_PULSES
+from gradientmail_core.membership.run_view import RunView
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES, TRAINING_STATES
 from gradientmail_core.protocol.job_records import Assignment, Holder
 from gradientmail_core.protocol.keys import HeartbeatKey

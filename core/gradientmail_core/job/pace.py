@@ -4,14 +4,14 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from gradientmail_core.algorithms.job_rate import Scaling
-from gradientmail_core.engine.membership import Membership
-from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.algorithms.job.rate import Scaling
 from gradientmail_core.events import NodeUnneeded, TooManyNodes
 from gradientmail_core.job.capacity import Capacity, count_busy_nodes
 from gradientmail_core.job.claim_sizes import count_nodes
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.other_holders import Merges
+from gradientmail_core.membership.membership import Membership
+from gradientmail_core.membership.run import Host, Run
 from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.utils.polling import PAID
 

@@ -12,8 +12,8 @@ from typing import Final
 
 import numpy as np
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, digest

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Final, NamedTuple, Protocol
 
-from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.algorithms.job.rate import UNSCALED, Scaling
 from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.evaluation_plan import BEFORE_START, MAX_BACKLOG, EvaluationPlan
 from gradientmail_core.job.evaluations import JobEvaluations

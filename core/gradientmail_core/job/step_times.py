@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from itertools import takewhile
 from statistics import median
 
-from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT
 from gradientmail_core.job import claim_sizes
+from gradientmail_core.membership.learner_interface import STEP_TIMES_KEPT
 from gradientmail_core.utils.clock import Clock
 
 SLOWDOWN_FACTOR = 3.0

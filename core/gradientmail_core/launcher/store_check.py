@@ -5,12 +5,12 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import MailboxUnsupported
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.base import CreateOutcome, find_web_address
 from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.runtime.wiring import make_host
 from gradientmail_core.sinks import Reporter

@@ -23,7 +23,7 @@ needs less: a provider that speaks S3 needs only an entry in ``urls.S3_URL_PARSE
 4. :class:`MeteredMailbox` counts requests and bytes.
 5. ``NestedMailbox`` adds a folder to each key, only for a stage (a further run in the same mailbox).
 
-``engine/store_capabilities.py`` adds the first, ``session/runtime/wiring.py`` the next three, and
+``membership/store_capabilities.py`` adds the first, ``session/runtime/wiring.py`` the next three, and
 ``session/trainings/`` the last.
 """
 

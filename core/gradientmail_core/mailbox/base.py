@@ -39,7 +39,7 @@ CreateGuarantee: TypeAlias = Literal["atomic", "racy", "none"]
 ``none``    a create may overwrite an existing object, or the store refuses conditional writes
 
 The node that creates a run measures this (:func:`~gradientmail_core.mailbox.probe_store`) and writes it to the
-manifest, so that all nodes use the store in the same way (:mod:`gradientmail_core.engine.store_capabilities`).
+manifest, so that all nodes use the store in the same way (:mod:`gradientmail_core.membership.store_capabilities`).
 """
 
 LARGE_OBJECT_BYTES = 2**23

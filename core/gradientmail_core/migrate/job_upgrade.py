@@ -12,12 +12,12 @@ from dataclasses import replace
 from typing import Final
 
 from gradientmail_core.adapters.data.epoch_order import EpochOrder, encode_orders
-from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.presence import MAX_LATE_HEARTBEATS
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.format_versions import NEWEST_FORMAT
 from gradientmail_core.protocol.job_records import (

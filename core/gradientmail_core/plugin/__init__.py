@@ -10,17 +10,19 @@ Read ``trainer_access.py`` first, and then ``training.py``.
 from gradientmail_core.adapters.data.batch_source import JobSteps, Ranks, StepBatches
 from gradientmail_core.adapters.data.stream_source import StreamSource, fingerprint
 from gradientmail_core.adapters.description.initial_weights import Samples, is_same_adapter, sum_adapter
+from gradientmail_core.adapters.script_reader.script_loop import find_loop_frame
+from gradientmail_core.adapters.script_reader.step_condition import find_conditions
 from gradientmail_core.adapters.torch.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.algorithms.misplaced_settings import check_misplaced_settings, reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback, RemoteCheckpointSkipped, combine_callbacks, join_names
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.log_history import Entry
 from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.job.saving import Saving
+from gradientmail_core.membership.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.migrate.tape.translation import translate_progress
-from gradientmail_core.patterns.shared_passes import SharedPasses
+from gradientmail_core.modes.patterns.shared_passes import SharedPasses
 from gradientmail_core.plugin.job_end import JobEnd
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options, read_options
 from gradientmail_core.plugin.past import Download, Past, copy_numbers
@@ -40,8 +42,6 @@ from gradientmail_core.protocol.step_shape import StepShape, make_step_mismatch
 from gradientmail_core.protocol.trainer_profile import MLX, TrainerProfile, describe_optimizer, list_rate_steps
 from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.script_reader.script_loop import find_loop_frame
-from gradientmail_core.script_reader.step_condition import find_conditions
 from gradientmail_core.session.admin.download import CommittedModel, download_remote_checkpoint
 from gradientmail_core.session.driver.callback_states import Stateful
 from gradientmail_core.session.driver.driver import Follow, JobPlan, Jump, Train

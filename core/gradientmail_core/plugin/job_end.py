@@ -11,9 +11,9 @@ Special cases (Hooks):
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxError
 from gradientmail_core.job.script_weights import ScriptWeights
+from gradientmail_core.membership.run import Host
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.session.trainings.training_log import open_log

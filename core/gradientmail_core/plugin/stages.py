@@ -5,9 +5,9 @@ import sys
 import weakref
 
 from gradientmail_core.adapters.description.initial_weights import Samples
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.session.admin.download import open_read_only
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox

@@ -22,8 +22,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
+from gradientmail_core.adapters.script_reader.step_condition import StepCondition
 from gradientmail_core.plugin.attributes import do_nothing, replacing
-from gradientmail_core.script_reader.step_condition import StepCondition
 
 _MISSING_DATA: Final = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 """The errors of a hook that reads what a training step would have left, such as its outputs."""

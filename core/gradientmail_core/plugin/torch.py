@@ -48,6 +48,8 @@ from gradientmail_core.adapters.description.torch_description import describe_he
 from gradientmail_core.adapters.description.torch_fingerprint import fingerprint
 from gradientmail_core.adapters.file_claims import holding_file_lock
 from gradientmail_core.adapters.objects.packed_state import load_value, save_values, simplify
+from gradientmail_core.adapters.script_reader.epoch_loop import EpochLoop, read_epochs
+from gradientmail_core.adapters.script_reader.missed_steps import MissedSteps, find_last_periodic_steps, find_switches
 from gradientmail_core.adapters.torch.checkpoint import (
     OptimizerState,
     Stateful,
@@ -82,8 +84,6 @@ from gradientmail_core.plugin.torch_access import (
 )
 from gradientmail_core.plugin.torch_trial import TorchTrial
 from gradientmail_core.plugin.tracker_runs import find_tracker_run
-from gradientmail_core.script_reader.epoch_loop import EpochLoop, read_epochs
-from gradientmail_core.script_reader.missed_steps import MissedSteps, find_last_periodic_steps, find_switches
 from gradientmail_core.session.driver.first_day import make_clock
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""Keys and records of shared queues, ranks and barriers (:mod:`gradientmail_core.patterns`).
+"""Keys and records of shared queues, ranks and barriers (:mod:`gradientmail_core.modes.patterns`).
 
 Created once and never changed::
 

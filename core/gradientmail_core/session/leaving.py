@@ -27,15 +27,14 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from typing import Protocol
 
-from gradientmail_core.diloco.learner.learner import Learner
-from gradientmail_core.diloco.step_trials import describe_steps
-from gradientmail_core.engine.diverged_nodes import make_divergence_error
-from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leaving
-from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
 from gradientmail_core.errors import GradientMailError, MailboxError, SessionFailed
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names, logger
 from gradientmail_core.job.ending import Ending, describe_endings, digest_weights, is_sound, read_endings
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS
+from gradientmail_core.membership.learner_interface import ABORTED, FINISHED, Leaving
+from gradientmail_core.node.learner.learner import Learner
+from gradientmail_core.node.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS, make_divergence_error
+from gradientmail_core.node.step_trials import describe_steps
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import STOPPED
 from gradientmail_core.session.admin.shrinking import shrink_own_run

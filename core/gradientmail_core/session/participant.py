@@ -19,17 +19,17 @@ from gradientmail_core.adapters import adapt_model
 from gradientmail_core.adapters.data.node_seeds import node_seed
 from gradientmail_core.adapters.data.order_per_node import OwnOrder
 from gradientmail_core.algorithms.global_batch import BatchPart
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
-from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, OtherAlgorithm, RunMismatch, SessionClosed
 from gradientmail_core.events import Callback, Event, SettingsAdopted
 from gradientmail_core.job.checks import SplitWorkHint, choose_splitting, find_obstacle
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.membership.min_nodes import DEFAULT_MIN_NODES
+from gradientmail_core.membership.roles import DEFAULT_ROLE, check_training_role
+from gradientmail_core.membership.token_accounting import TokenAccounting
 from gradientmail_core.migrate.tape.translation import translate_session_state
-from gradientmail_core.patterns.shared_passes import SharedPasses
-from gradientmail_core.patterns.shared_queue import SharedQueue
+from gradientmail_core.modes.patterns.shared_passes import SharedPasses
+from gradientmail_core.modes.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
 from gradientmail_core.protocol.training_records import Identity
@@ -40,8 +40,8 @@ from gradientmail_core.script_hosts.lead import wait_for_lead
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, list_user_variables
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.admin.shrinking import shrink_earlier_runs
-from gradientmail_core.session.driver.job_timer import is_on_cpu
 from gradientmail_core.session.driver.session_job import SessionJob
+from gradientmail_core.session.driver.timer import is_on_cpu
 from gradientmail_core.session.leaving import Exit, choose_close_timeout
 from gradientmail_core.session.outputs.idle_start import IDLE_START
 from gradientmail_core.session.runtime.algorithm_dispatch import (

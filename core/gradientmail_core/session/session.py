@@ -22,8 +22,6 @@ from gradientmail_core.adapters.objects.script_object import list_script_objects
 from gradientmail_core.adapters.torch.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.algorithms.misplaced_settings import reject_misplaced_settings
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import (
     ConfigurationError,
     GradientMailError,
@@ -32,8 +30,10 @@ from gradientmail_core.errors import (
 )
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.patterns.shared_passes import SharedPasses
-from gradientmail_core.patterns.shared_queue import SharedQueue
+from gradientmail_core.membership.min_nodes import DEFAULT_MIN_NODES
+from gradientmail_core.membership.token_accounting import TokenAccounting
+from gradientmail_core.modes.patterns.shared_passes import SharedPasses
+from gradientmail_core.modes.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.protocol.node_names import default_node
 from gradientmail_core.script_hosts.hosts import HostsLike

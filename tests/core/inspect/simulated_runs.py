@@ -6,10 +6,10 @@ from typing import Any, TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.engine.run import Host
 from gradientmail_core.inspect.gc_rules import Garbage, delete_garbage, find_garbage, read_mailbox
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from tests.simulator.gossip_node import SimulatedGossipNode
 from tests.simulator.node import SimulatedNode

@@ -8,18 +8,18 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.engine.run import Host
 from gradientmail_core.events import CommitSkipped
 from gradientmail_core.inspect.compaction import CompactionFailed, compact_job, count_idle_seconds
 from gradientmail_core.inspect.gc_rules import delete_garbage, find_garbage, read_mailbox
 from gradientmail_core.inspect.kept_lookup import StoredModel
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import MailboxWrapper, list_all
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.kept_records import kept_key
 from gradientmail_core.session.runtime.nodes import download_parameters
-from tests.core.diloco.large_runs import list_events
+from tests.core.node.large_runs import list_events
 from tests.simulator.node import SimulatedNode, ToyModel, wait_until_done
 from tests.simulator.store import SimulatedStore
 from tests.simulator.virtual_time import VirtualClock, run_virtually

@@ -3,7 +3,7 @@ import pytest
 from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.share import JobShare
 from gradientmail_core.protocol.step_sets import StepSet
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.evaluating_script import Script
 from tests.simulator.node import wait_until_done
 

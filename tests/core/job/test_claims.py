@@ -7,7 +7,7 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed
 from gradientmail_core.job.other_holders import LATE_COMMIT_SECONDS
 from gradientmail_core.protocol.job_records import Job
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.node import wait_until_done
 
 

@@ -5,7 +5,7 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.events import EvaluationTakenOver
 from gradientmail_core.protocol.decision_log import read_decisions
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.evaluating_script import Script, check_scripts
 from tests.simulator.node import wait_until_done
 

@@ -5,12 +5,12 @@ import random
 
 import pytest
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxError
 from gradientmail_core.job.job_log import PATIENCE_SECONDS, JobLog
 from gradientmail_core.job.log_history import LogHistory
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.memory import MemoryMailbox
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.log_reports import MAX_ITEMS, REPORTS, Count, NodeLog, Report, parse_report, report_key
 from gradientmail_core.protocol.logged_numbers import LOGS, merge_curves, parse_numbers

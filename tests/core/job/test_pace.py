@@ -7,7 +7,7 @@ from gradientmail_core.events import NodeUnneeded, TooManyNodes
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.node import ToyModel, wait_until_done
 from tests.simulator.store import NetworkConditions
 

@@ -4,7 +4,7 @@ from functools import partial
 import pytest
 
 from gradientmail_core import DiLoCo
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.node import wait_until_done
 from tests.simulator.virtual_time import run_virtually
 

@@ -11,7 +11,7 @@ from gradientmail_core.job.stopwatch import estimate_from_quiet_steps
 from gradientmail_core.job.verdict import Verdict
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.session.driver import job_timer
+from gradientmail_core.session.driver import timer as job_timer
 from gradientmail_core.utils.launch_environment import HOSTS, LAUNCHED, SCRIPT_FOLDER
 from gradientmail_core.utils.launcher_time import LAUNCHER_SECONDS
 from tests.simulator.node import ToyModel

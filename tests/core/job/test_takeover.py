@@ -6,7 +6,7 @@ import pytest
 
 from gradientmail_core import SGD, DiLoCo, WeightedMean
 from gradientmail_core.events import JobStepsFreed, NodeSilent, RoundCommitted
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.node import wait_until_done
 from tests.simulator.random_jobs import MarkedModel
 

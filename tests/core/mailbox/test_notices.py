@@ -9,9 +9,6 @@ import numpy as np
 import pytest
 
 from gradientmail_core import DiLoCo, Session
-from gradientmail_core.diloco.syncer.follower import Follower
-from gradientmail_core.engine.notices import Notices
-from gradientmail_core.engine.run_view import Waker
 from gradientmail_core.errors import ConfigurationError, MailboxUnavailable
 from gradientmail_core.events import SessionSummary
 from gradientmail_core.mailbox import (
@@ -24,6 +21,9 @@ from gradientmail_core.mailbox import (
 )
 from gradientmail_core.mailbox.directory_server import DirectoryServer
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.membership.run_view import Waker
+from gradientmail_core.node.notices import Notices
+from gradientmail_core.node.syncer.follower import Follower
 from gradientmail_core.ssh.link import Message
 from gradientmail_core.ssh.streams import link_socket
 from tests.simulator.node import ToyModel

@@ -10,8 +10,8 @@ import pytest
 
 from gradientmail_core import MailboxDenied, MemoryMailbox, RunMismatch
 from gradientmail_core.adapters.data.epoch_order import decode_orders
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.migrate.job_upgrade import convert_sample_orders, upgrade_job
 from gradientmail_core.migrate.older_manifests import read_older_manifest
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts

@@ -4,7 +4,7 @@ import pytest
 
 from gradientmail_core.protocol.forged_numbers import Schedule, limit_record, limit_tokens_and_steps
 from gradientmail_core.protocol.records import Estimates
-from tests.core.engine.parts import make_latest_commit, make_next_record, make_run
+from tests.core.membership.parts import make_latest_commit, make_next_record, make_run
 
 RUN = make_run()
 RECORD = make_next_record(make_latest_commit(RUN), RUN, step=120, newest_step=130, next_step=140)

@@ -9,7 +9,7 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.events import RoundCommitted, RunJoined
 from gradientmail_core.protocol.slow_link import SlowLink
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.node import ToyModel, wait_until_done
 from tests.simulator.store import NetworkConditions, SimulatedStore
 

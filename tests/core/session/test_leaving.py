@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leaving
+from gradientmail_core.membership.learner_interface import ABORTED, FINISHED, Leaving
 from gradientmail_core.session import leaving
 
 

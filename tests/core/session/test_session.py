@@ -18,10 +18,10 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch.checkpoint import TorchCheckpoint
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.engine import node_base
 from gradientmail_core.events import NodeWaiting, RemoteCheckpointSaved, RoundCommitted, SessionEnded, SyncerRoleChanged
 from gradientmail_core.mailbox import directory, retries_and_timeouts
 from gradientmail_core.mailbox.base import Entry
+from gradientmail_core.node import node_base
 from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.session.runtime import training_thread, wiring
 from gradientmail_core.tensors.model import FlatArray

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.reduction import piece_squares, sum_encoded_squares
-from gradientmail_core.diloco.rounds.commit_reader import apply_change
+from gradientmail_core.node.rounds.commit_reader import apply_change
 from gradientmail_core.tensors.changes import encode_change
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import F32, get_codec

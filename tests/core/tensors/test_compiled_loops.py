@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, Isotropic, MeasuredMerge
-from gradientmail_core.diloco.learner.aligner import subtract_like_model
-from gradientmail_core.diloco.learner.pullback import Pullback, compute_pullback, subtract_pullback
+from gradientmail_core.node.learner.aligner import subtract_like_model
+from gradientmail_core.node.learner.pullback import Pullback, compute_pullback, subtract_pullback
 from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.changes import encode_change
 from gradientmail_core.tensors.codec_buffers import ExactBuffers
@@ -19,7 +19,7 @@ from gradientmail_core.tensors.error_feedback import FeedbackEncoder, Residual, 
 from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.model_formats import RoundedSpan, copy_as_fp32
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-from tests.core.engine.parts import make_run
+from tests.core.membership.parts import make_run
 
 GUARD = 64
 

@@ -5,7 +5,7 @@ import pytest
 
 from gradientmail_core.algorithms.merge import Contribution, Rda, WeightedMean
 from gradientmail_core.algorithms.reduction import piece_squares, sum_encoded_squares
-from gradientmail_core.diloco.rounds.commit_reader import apply_change
+from gradientmail_core.node.rounds.commit_reader import apply_change
 from gradientmail_core.tensors import kernels
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codec_integer import INT2, sum_int2_squares

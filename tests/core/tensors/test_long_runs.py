@@ -8,7 +8,7 @@ import pytest
 
 from gradientmail_core.algorithms.merge import Contribution, WeightedMean
 from gradientmail_core.algorithms.reduction import sum_encoded_squares
-from gradientmail_core.diloco.learner.aligner import subtract_part
+from gradientmail_core.node.learner.aligner import subtract_part
 from gradientmail_core.tensors import compiled_loops, kernels
 from gradientmail_core.tensors.changes import encode_change
 from gradientmail_core.tensors.codec_integer import INT2

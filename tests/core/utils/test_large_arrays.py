@@ -19,7 +19,7 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.utils import large_arrays
 from gradientmail_core.utils.large_arrays import MIN_LARGE_BYTES, ArrayPool
-from tests.core.engine.parts import Place
+from tests.core.membership.parts import Place
 from tests.simulator.node import wait_until_done
 
 SIZE = MIN_LARGE_BYTES // 4

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.patterns.ranks import MAX_RANKS
+from gradientmail_core.modes.patterns.ranks import MAX_RANKS
 from gradientmail_core.protocol.job_records import Assignment, Job, parse_assignment
 from gradientmail_core.protocol.pattern_records import MAX_UNITS
 from gradientmail_core.protocol.records import MAX_PARTICIPANTS

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gradientmail_core.adapters.torch.step_scaling import ScaledOptimizers
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 
 
 @pytest.mark.parametrize(("nodes", "is_replay", "warnings"), [(2, True, 1), (2, False, 0), (1, True, 0)])

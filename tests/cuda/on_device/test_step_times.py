@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.session.driver.job_timer import StepTimes, find_devices
+from gradientmail_core.session.driver.timer import StepTimes, find_devices
 
 
 def test_wait_for_the_kernels_is_training_and_the_copy_is_not(queued_kernels, emulation, monkeypatch):

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 from gradientmail_core import ConfigurationError, DiLoCo, Session
 from gradientmail_core.adapters.torch.late_copies import LateLosses
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.engine import reported_loss
+from gradientmail_core.membership import reported_loss
 from gradientmail_core.session.runtime.loss_reader import LossReader
 from gradientmail_core.session.runtime.same_batches_warning import COMPARED_STEPS
 from gradientmail_hf import GradientMailCallback

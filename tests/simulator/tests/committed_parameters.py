@@ -1,7 +1,7 @@
 """Reads a run's newest parameters from its store."""
 
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.node.rounds.commit_reader import VersionSource, load_parameters
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.records import Section
 from gradientmail_core.protocol.strict_json import Rejected

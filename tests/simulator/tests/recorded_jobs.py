@@ -16,7 +16,7 @@ import numpy as np
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.update_checks import Rate
-from tests.core.diloco.jobs import Cluster
+from tests.core.node.jobs import Cluster
 from tests.simulator.node import SimulatedNode, TrainedStep, wait_until_done
 from tests.simulator.random_jobs import DescendingModel
 from tests.simulator.stored_run import read_commit_log

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.algorithms.alignment import Alignment, Carry, Overwrite
-from gradientmail_core.diloco.learner.counters import compute_fragment_tokens
-from gradientmail_core.engine.token_accounting import TokenTotals
 from gradientmail_core.events import TokensAccounted
+from gradientmail_core.membership.token_accounting import TokenTotals
+from gradientmail_core.node.learner.counters import compute_fragment_tokens
 from gradientmail_core.protocol.records import Participant, RoundRecord
-from tests.core.engine.parts import SETTINGS, Place
+from tests.core.membership.parts import SETTINGS, Place
 from tests.core.protocol.records import ROUND
 from tests.simulator.accounting_checks import (
     SnapshotWork,

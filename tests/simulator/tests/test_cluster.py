@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.core.engine.parts import SETTINGS
+from tests.core.membership.parts import SETTINGS
 from tests.simulator.fleet import Fleet, FleetRun
 from tests.simulator.scenario import (
     Freeze,

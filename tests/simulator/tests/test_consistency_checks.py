@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.aggregator import commit_builder
-from gradientmail_core.diloco.rounds.commit_reader import VersionSource
 from gradientmail_core.mailbox import MemoryMailbox
+from gradientmail_core.node.aggregator import commit_builder
+from gradientmail_core.node.rounds.commit_reader import VersionSource
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
 from gradientmail_core.tensors.model import FlatArray

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.spot import spot_fleet
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.protocol.records import _parse_round
-from tests.core.engine.parts import SETTINGS
+from tests.core.membership.parts import SETTINGS
 from tests.simulator.fleet import Fleet, FleetResult, FleetRun, Schedule, draw_crashes, run_fleet
 from tests.simulator.scenario import Fault, Freeze, HangTrainer, Kill, Partition, SlowTrainer
 from tests.simulator.store import NetworkConditions

@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 
 from gradientmail_core.events import SessionEnded
-from tests.core.gossip.parts import Place
+from tests.core.modes.gossip.parts import Place
 from tests.simulator.gossip_node import NoisyQuadratic
 from tests.virtual import in_virtual_time
 

@@ -1,8 +1,8 @@
 """The checker finds violations in a stored run. tests/scenarios runs it on whole simulations."""
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.learner.messages import LoadedCommit
 from gradientmail_core.mailbox import MemoryMailbox
+from gradientmail_core.node.learner.messages import LoadedCommit
 from tests.simulator.invariants import InvariantChecker
 from tests.simulator.node import SimulatedNode, wait_until_done
 from tests.simulator.virtual_time import VirtualClock, VirtualLoop

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.aggregator.commit_builder import AggregationResult
+from gradientmail_core.node.aggregator.commit_builder import AggregationResult
 from tests.simulator import computing
 from tests.simulator.computing import PASS_SECONDS, ComputingClock
 from tests.simulator.job_timing import time_job

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.diloco.syncer.kept_models import KeptModels
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
+from gradientmail_core.node.syncer.kept_models import KeptModels
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.kept_records import KeptList
 from tests.simulator import random_runs, scenario

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.partition import ByBytes
-from gradientmail_core.diloco.learner.messages import LoadedCommit
 from gradientmail_core.errors import SchemaMismatch
 from gradientmail_core.events import RunJoined, SnapshotPublished
+from gradientmail_core.node.learner.messages import LoadedCommit
 from gradientmail_core.tensors.schema import Schema
-from tests.core.engine.parts import SETTINGS, Place
+from tests.core.membership.parts import SETTINGS, Place
 from tests.simulator.node import ToyModel, wait_until_done
 from tests.simulator.stored_run import read_commit_log
 

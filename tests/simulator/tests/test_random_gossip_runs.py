@@ -5,8 +5,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from gradientmail_core.gossip import garbage_collection, round
-from gradientmail_core.gossip.round import GossipRound
+from gradientmail_core.modes.gossip import garbage_collection, round
+from gradientmail_core.modes.gossip.round import GossipRound
 from tests.simulator.gossip_node import NoisyQuadratic
 from tests.simulator.random_gossip_runs import Fault, draw_scenario, run_scenario
 

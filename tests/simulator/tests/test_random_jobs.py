@@ -3,10 +3,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.diloco.aggregator import full_copy_upload
-from gradientmail_core.diloco.job_worker import JobWorker
-from gradientmail_core.diloco.ledger import job_ledger
 from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.node.aggregator import full_copy_upload
+from gradientmail_core.node.job_worker import JobWorker
+from gradientmail_core.node.ledger import job_ledger
 from tests.simulator.random_jobs import draw_scenario
 from tests.simulator.scenario import PoisonModel
 from tests.simulator.search import run_seed

@@ -1,6 +1,6 @@
 import pytest
 
-from gradientmail_core.engine.run import Host
+from gradientmail_core.membership.run import Host
 from tests.simulator.reused_mailbox import reuse_mailbox
 
 

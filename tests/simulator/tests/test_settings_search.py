@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.rounds.merge_cost import MergeCost
 from gradientmail_core.events import BudgetTooSmall, RareMerges
 from gradientmail_core.mailbox.prices import R2, S3, Prices
+from gradientmail_core.node.rounds.merge_cost import MergeCost
 from gradientmail_core.tools.plan.request import PlanRequest, make_code
 from tests.simulator.fleet import run_fleet
 from tests.simulator.node import SimulatedNode

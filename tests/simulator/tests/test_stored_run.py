@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
-from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.membership.run import Host, Run
+from gradientmail_core.node.ledger.latest_commit import LatestCommit
 from gradientmail_core.protocol.keys import MANIFEST, commit_key
 from gradientmail_core.protocol.records import digest
-from tests.core.engine.parts import Place, commit_next_round, create_test_run, make_latest_commit, make_next_record
+from tests.core.membership.parts import Place, commit_next_round, create_test_run, make_latest_commit, make_next_record
 from tests.simulator.node import ToyModel
 from tests.simulator.stored_run import find_broken_links, read_commit_log, read_manifest
 from tests.simulator.tests.committed_parameters import read_committed_parameters

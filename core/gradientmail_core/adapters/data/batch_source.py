@@ -75,7 +75,7 @@ class Progress:
 class JobSteps(Protocol):
     """The shared job as a :class:`BatchSource` sees it: this node's steps, and agreements with other nodes.
 
-    ``session/driver/job_data.py`` implements it. The methods run on the training thread, and may wait for the store.
+    ``session/driver/data.py`` implements it. The methods run on the training thread, and may wait for the store.
     All processes of a node must call them in the same order.
     """
 
@@ -135,7 +135,7 @@ class JobSteps(Protocol):
 class BatchSource:
     """Base class that supplies the batches of any step of a shared job, the same ones on every node.
 
-    A trainer's plugin or a plain loop creates the source. ``session/driver/job_data.py`` then calls it on the training
+    A trainer's plugin or a plain loop creates the source. ``session/driver/data.py`` then calls it on the training
     thread, in all processes of the node: :meth:`follow` and :meth:`check` when the node joins, :meth:`catch_up` before
     it claims steps, :meth:`read` for each step, and :meth:`close` at the end.
     """

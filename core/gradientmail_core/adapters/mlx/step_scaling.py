@@ -15,7 +15,7 @@ from mlx.optimizers import SGD, Adam, MultiOptimizer, Optimizer
 from mlx.utils import tree_flatten
 
 from gradientmail_core.adapters.instances import find_instances
-from gradientmail_core.algorithms.job_rate import Scaling, compute_moment_factor
+from gradientmail_core.algorithms.job.rate import Scaling, compute_moment_factor
 from gradientmail_core.protocol.update_checks import Rate
 
 KEY: Final = "gradientmail_scaling"

@@ -2,7 +2,7 @@
 
 One step of a node then stands for several of the job. The values are changed only inside ``optimizer.step()``, and not
 during its closure. So schedulers, logs and checkpoints have the script's own.
-:mod:`gradientmail_core.algorithms.job_rate` chooses them.
+:mod:`gradientmail_core.algorithms.job.rate` chooses them.
 
 Special cases (Devices):
 
@@ -30,7 +30,7 @@ from torch.utils.hooks import RemovableHandle
 from gradientmail_core.adapters.torch.games import GameWatch
 from gradientmail_core.adapters.torch.optimizer_step_hooks import reports_steps
 from gradientmail_core.adapters.torch.optimizers import ModelOptimizers, is_wrapper, list_nested_optimizers
-from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling, compute_moment_factor
+from gradientmail_core.algorithms.job.rate import UNSCALED, Scaling, compute_moment_factor
 from gradientmail_core.events import logger
 from gradientmail_core.protocol.update_checks import Rate
 

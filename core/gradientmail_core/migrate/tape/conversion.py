@@ -12,19 +12,18 @@ from typing import Final, TypeAlias
 from gradientmail_core.algorithms.diloco import parse_diloco
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP_NAME
 from gradientmail_core.algorithms.gossip import parse_gossip
-from gradientmail_core.diloco.ledger.latest_commit import make_initial_commit
-from gradientmail_core.engine.remote_checkpoint_storage import (
-    REMOTE_CHECKPOINTS,
-    RemoteCheckpointStore,
-    parse_checkpoint_key,
-)
-from gradientmail_core.engine.run import Host, Run
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.errors import RunMismatch, RunNotFound
 from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.inspect.history import PARALLEL_READS
 from gradientmail_core.inspect.run_reader import find_node_activity, list_objects, read_run
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.membership.remote_checkpoint_storage import (
+    REMOTE_CHECKPOINTS,
+    RemoteCheckpointStore,
+    parse_checkpoint_key,
+)
+from gradientmail_core.membership.run import Host, Run
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
 from gradientmail_core.migrate.older_states import read_state, upgrade_checkpoint
 from gradientmail_core.migrate.tape.converted_mailbox import CONVERTED_FOLDER, has_converted_run
 from gradientmail_core.migrate.tape.tape_view import TapeView, find_old_key, view_tape_run
@@ -33,6 +32,7 @@ from gradientmail_core.migrate.tape.translation import (
     translate_session_state,
     translate_trainer_state,
 )
+from gradientmail_core.node.ledger.latest_commit import make_initial_commit
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.gossip_records import GOSSIP, MeanKey, RosterKey, parse_gossip_key

@@ -6,14 +6,14 @@ from dataclasses import replace
 from typing import Final, NamedTuple, TypeVar
 
 from gradientmail_core.algorithms.gossip import parse_gossip
-from gradientmail_core.diloco.aggregator.commit_builder import make_outer_layout
-from gradientmail_core.diloco.ledger.latest_commit import LatestCommit
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, as_bytes, list_all
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
 from gradientmail_core.migrate.older_manifests import is_tape_manifest
 from gradientmail_core.migrate.tape.translation import translate_manifest, translate_roster, translate_round
+from gradientmail_core.node.aggregator.commit_builder import make_outer_layout
+from gradientmail_core.node.ledger.latest_commit import LatestCommit
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.committed_payloads import encode_section, get_section
 from gradientmail_core.protocol.create_once import bounded_get

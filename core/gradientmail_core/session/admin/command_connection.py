@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.events import StoreStalled
 from gradientmail_core.inspect.run_reader import list_objects
@@ -21,6 +20,7 @@ from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MeteredMailbox,
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.mailbox.store_info import StoreInfo, SupportsStoreInfo
+from gradientmail_core.membership.run import Host
 from gradientmail_core.migrate.older_manifests import read_older_manifest
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts

@@ -13,16 +13,16 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 
 from gradientmail_core.adapters import adapt_model
-from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
-from gradientmail_core.engine.same_model import read_description
 from gradientmail_core.errors import RunMismatch, SchemaMismatch
 from gradientmail_core.events import Callback, Event, NodeWaiting, combine_callbacks, log_event, logger
 from gradientmail_core.inspect.kept_lookup import check_choice, find_final_model, find_stored_model
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.membership.remote_checkpoint_storage import RemoteCheckpointStore
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
+from gradientmail_core.membership.same_model import read_description
 from gradientmail_core.migrate.older_manifests import read_older_manifest
 from gradientmail_core.migrate.older_states import read_checkpoint
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion

@@ -6,8 +6,6 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.store_capabilities import adapt_mailbox, probe_capabilities
 from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch
 from gradientmail_core.events import suggest_url
 from gradientmail_core.inspect.history import PARALLEL_READS
@@ -16,6 +14,8 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.protected import COPIES, PROTECTION
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.store_capabilities import adapt_mailbox, probe_capabilities
 from gradientmail_core.migrate.job_upgrade import convert_sample_orders
 from gradientmail_core.protocol.buffer_records import NEWEST_BUFFERS, encode_newest, read_buffers
 from gradientmail_core.protocol.committed_payloads import put_section

@@ -7,12 +7,12 @@ the other nodes aggregate again.
 import asyncio
 from collections.abc import Coroutine, Sequence
 
-from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.events import Callback, NodeWaiting, log_event
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
 from gradientmail_core.migrate.job_upgrade import upgrade_job
+from gradientmail_core.node.node import Node
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.runtime.training_thread import next_report

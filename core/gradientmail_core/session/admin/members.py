@@ -5,11 +5,11 @@ The machines with the secret merge its updates. So at least one of them has to r
 """
 
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.inspect.run_reader import list_objects
 from gradientmail_core.mailbox.invitations_and_keys import MAX_MEMBER_LENGTH, is_member_name, member_of
 from gradientmail_core.mailbox.protected import ProtectedMailbox
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import encode_heartbeat
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live_key
 from gradientmail_core.session.admin.command_connection import Connection

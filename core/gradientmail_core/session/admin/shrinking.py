@@ -15,12 +15,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.events import logger
 from gradientmail_core.inspect.compaction import compact_job, count_idle_seconds
 from gradientmail_core.inspect.gc_rules import delete_garbage, find_garbage, read_mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.urls import find_scheme
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.keys import HEARTBEATS
 from gradientmail_core.session.runtime.wiring import make_host
 from gradientmail_core.session.trainings.progress import read_progress

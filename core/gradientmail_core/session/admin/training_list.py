@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
-from gradientmail_core.engine.run_lookup import RUN_PREFIXES
 from gradientmail_core.inspect.gc_rules import MAX_PARALLEL_DELETES
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import COPIES
+from gradientmail_core.membership.run_lookup import RUN_PREFIXES
 from gradientmail_core.protocol.create_once import create_once
 from gradientmail_core.protocol.keys import JOB, MEMBERS
 from gradientmail_core.protocol.order_records import ORDERS

@@ -11,15 +11,15 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final
 
-from gradientmail_core.engine.same_model import JOIN_ANYWAY, compare_fields
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import logger
+from gradientmail_core.membership.same_model import JOIN_ANYWAY, compare_fields
 from gradientmail_core.protocol.order_records import ALONE, FOUNDER, TRIAL
 from gradientmail_core.protocol.step_result import Gap, StepResult
 from gradientmail_core.protocol.trainer_profile import TrainerProfile
 from gradientmail_core.script_hosts.lead import read_lead
 from gradientmail_core.script_hosts.reports import report
-from gradientmail_core.session.driver.job_data import JobData
+from gradientmail_core.session.driver.data import JobData
 from gradientmail_core.session.driver.session_job import OnLeader
 from gradientmail_core.session.driver.step_proof import StepProof, StepTrial
 from gradientmail_core.session.trainings.messages import advise_on_search

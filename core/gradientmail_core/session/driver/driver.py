@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from gradientmail_core.adapters.data.batch_source import BatchSource
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import Interval
@@ -17,11 +17,11 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.trainer_profile import TrainerProfile
 from gradientmail_core.session.driver.admission import Admission, describe_settings
+from gradientmail_core.session.driver.buffers import Buffers
 from gradientmail_core.session.driver.callback_states import CallbackStates
+from gradientmail_core.session.driver.data import JobData
 from gradientmail_core.session.driver.evaluator import Evaluator
-from gradientmail_core.session.driver.job_buffers import Buffers
-from gradientmail_core.session.driver.job_data import JobData
-from gradientmail_core.session.driver.job_frameworks import JobFrameworks
+from gradientmail_core.session.driver.frameworks import JobFrameworks
 from gradientmail_core.session.driver.kept_state import KeptState
 from gradientmail_core.session.driver.session_job import OnLeader, SessionJob
 from gradientmail_core.session.driver.shared_evaluations import SharedEvaluations

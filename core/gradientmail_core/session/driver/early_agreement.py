@@ -6,14 +6,14 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TypeVar
 
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.order_records import ORDERS, agree_on_bytes
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.session.admin.download import open_read_only
-from gradientmail_core.session.driver.job_data import has_older_job
+from gradientmail_core.session.driver.data import has_older_job
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
 from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.trainings.start import read_start

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from gradientmail_core.adapters.plain_values import decode_value, encode_value
-from gradientmail_core.engine.run import Host
 from gradientmail_core.events import logger
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.session.driver.session_job import OnLeader, SessionJob

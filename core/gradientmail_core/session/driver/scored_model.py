@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from itertools import accumulate, pairwise
 
-from gradientmail_core.session.driver.job_timer import JobTimer
+from gradientmail_core.session.driver.timer import JobTimer
 from gradientmail_core.session.runtime.evaluation_weights import write_parameters
 from gradientmail_core.session.runtime.training_thread import Waiting
 from gradientmail_core.session.runtime.wiring import Parts

@@ -7,10 +7,6 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any, Protocol, TypeVar
 
 from gradientmail_core.adapters.framework_choice import framework_of
-from gradientmail_core.diloco.job_worker import JobWorker
-from gradientmail_core.diloco.learner.learner import Learner
-from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.job_log import JobLog
@@ -20,14 +16,18 @@ from gradientmail_core.job.position import Interval
 from gradientmail_core.job.shard_log import ShardLog
 from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS
+from gradientmail_core.membership.run import Host
+from gradientmail_core.node.job_worker import JobWorker
+from gradientmail_core.node.learner.learner import Learner
+from gradientmail_core.node.node import Node
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.order_records import agree_on_bytes
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.session.driver.job_buffers import JobBuffers
-from gradientmail_core.session.driver.job_pauses import JobPauses
-from gradientmail_core.session.driver.job_timer import JobTimer
+from gradientmail_core.session.driver.buffers import JobBuffers
+from gradientmail_core.session.driver.pauses import JobPauses
 from gradientmail_core.session.driver.scored_model import ScoredModel
 from gradientmail_core.session.driver.step_rates import StepRates
+from gradientmail_core.session.driver.timer import JobTimer
 from gradientmail_core.session.runtime.joining import Joined
 from gradientmail_core.session.runtime.signals.sigterm import TERMINATION
 from gradientmail_core.session.runtime.training_thread import next_report

@@ -4,7 +4,7 @@ import sys
 from typing import Any
 
 from gradientmail_core.adapters.framework_choice import framework_of
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 from gradientmail_core.protocol.update_checks import Rate
 
 

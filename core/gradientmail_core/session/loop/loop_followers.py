@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gradientmail_core.adapters.framework_choice import framework_of
 from gradientmail_core.adapters.instances import find_instances
-from gradientmail_core.script_reader.loop_average import LoopAverage
+from gradientmail_core.adapters.script_reader.loop_average import LoopAverage
 from gradientmail_core.session.driver.driver import Driver
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from gradientmail_core.adapters.script_reader.script_loop import ScriptLoop
 from gradientmail_core.job.position import AwaitedSteps
-from gradientmail_core.script_reader.script_loop import ScriptLoop
 from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames
 
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from gradientmail_core.adapters.script_reader.script_loop import ScriptLoop
 from gradientmail_core.events import logger
-from gradientmail_core.script_reader.script_loop import ScriptLoop
 from gradientmail_core.session.driver.admission import Admission
 
 if TYPE_CHECKING:

@@ -29,11 +29,11 @@ from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from gradientmail_core.adapters.objects.script_object import ScriptObject
+from gradientmail_core.adapters.script_reader.script_loop import find_loop_frame, read_loop
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.script_reader.script_loop import find_loop_frame, read_loop
 from gradientmail_core.session.driver.driver import Driver, JobPlan, Train
 from gradientmail_core.session.driver.session_job import OnLeader
 from gradientmail_core.session.loop.leftover_update import LeftoverUpdate

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
+from gradientmail_core.adapters.script_reader.script_loop import find_loop_frame
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.decision_log import Result, find_best
-from gradientmail_core.script_reader.script_loop import find_loop_frame
 from gradientmail_core.session.loop.loop_evaluator import Evaluate, LoopEvaluator, OnResult
 from gradientmail_core.session.loop.loop_job import measure_job
 from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames, LoopVariables, find_caller

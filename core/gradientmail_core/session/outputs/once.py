@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable, Coroutine
 from typing import TypeAlias
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.keys import JOB

@@ -2,7 +2,7 @@
 
 import math
 
-from gradientmail_core.engine.run import Host
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.training_records import REPLACED
 from gradientmail_core.utils.polling import Polling

@@ -14,13 +14,13 @@ from typing import Final, TypeAlias, get_args
 from gradientmail_core.algorithms.choices import find_algorithm
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url
+from gradientmail_core.membership.min_nodes import DEFAULT_MIN_NODES
+from gradientmail_core.membership.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm, select_for_gossip
 from gradientmail_core.utils.launch_environment import is_launched

@@ -11,12 +11,12 @@ from typing import Any
 
 from gradientmail_core.adapters.description.frozen_fingerprint import combined_digest
 from gradientmail_core.adapters.framework_choice import find_model_files
-from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.same_model import JOIN_ANYWAY, JoiningModel, ModelView
 from gradientmail_core.errors import ConfigurationError, RunFinished
 from gradientmail_core.events import OldRunContinued, suggest_url
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.membership.learner_interface import LearnerInterface
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.same_model import JOIN_ANYWAY, JoiningModel, ModelView
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live_key

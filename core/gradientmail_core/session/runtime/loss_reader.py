@@ -3,7 +3,7 @@
 import time
 from typing import TYPE_CHECKING, Any, SupportsFloat
 
-from gradientmail_core.engine.reported_loss import TrainingLoss
+from gradientmail_core.membership.reported_loss import TrainingLoss
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch.late_copies import LateLosses

@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from gradientmail_core.diloco.learner.learner import Learner
-from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.engine.run_lookup import list_heartbeat_keys
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.events import DATA_UNIT, SessionSummary
+from gradientmail_core.membership.learner_interface import LearnerInterface
+from gradientmail_core.membership.run_lookup import list_heartbeat_keys
+from gradientmail_core.node.learner.learner import Learner
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEARNING_STATES, PAUSED_STATES
 from gradientmail_core.session.runtime.wiring import Parts
 from gradientmail_core.utils.clock import DeadlineExceeded

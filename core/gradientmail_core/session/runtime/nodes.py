@@ -5,19 +5,19 @@ from collections.abc import Sequence
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
-from gradientmail_core.diloco.node import Node
-from gradientmail_core.diloco.rounds.commit_reader import load_latest_commits
-from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.engine.node_base import NodeBase
-from gradientmail_core.engine.roles import Role
-from gradientmail_core.engine.run import Host, Run
-from gradientmail_core.engine.run_lookup import FoundRun
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.gossip.context import GossipRun
-from gradientmail_core.gossip.node import GossipNode, load_newest_model
 from gradientmail_core.inspect.status_data import count_job_steps
+from gradientmail_core.membership.learner_interface import LearnerInterface
+from gradientmail_core.membership.roles import Role
+from gradientmail_core.membership.run import Host, Run
+from gradientmail_core.membership.run_lookup import FoundRun
 from gradientmail_core.migrate.job_upgrade import upgrade_job
 from gradientmail_core.migrate.tape.tape_view import find_tape_step
+from gradientmail_core.modes.gossip.context import GossipRun
+from gradientmail_core.modes.gossip.node import GossipNode, load_newest_model
+from gradientmail_core.node.node import Node
+from gradientmail_core.node.node_base import NodeBase
+from gradientmail_core.node.rounds.commit_reader import load_latest_commits
 from gradientmail_core.session.runtime.algorithm_dispatch import Algorithm
 from gradientmail_core.tensors.model import FlatArray
 

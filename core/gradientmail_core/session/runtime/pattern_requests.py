@@ -10,15 +10,15 @@ from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 from zlib import crc32
 
-from gradientmail_core.engine.node_base import NodeBase
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RankLost
-from gradientmail_core.patterns.barrier import wait_at_barrier
-from gradientmail_core.patterns.node_context import NodeContext
-from gradientmail_core.patterns.ranks import MAX_RANKS, Ranks
-from gradientmail_core.patterns.shared_passes import SharedPasses, find_current_pass, make_queue_name
-from gradientmail_core.patterns.shared_queue import SharedQueue
-from gradientmail_core.patterns.unit_claims import UnitClaims
+from gradientmail_core.membership.run import Host
+from gradientmail_core.modes.patterns.barrier import wait_at_barrier
+from gradientmail_core.modes.patterns.node_context import NodeContext
+from gradientmail_core.modes.patterns.ranks import MAX_RANKS, Ranks
+from gradientmail_core.modes.patterns.shared_passes import SharedPasses, find_current_pass, make_queue_name
+from gradientmail_core.modes.patterns.shared_queue import SharedQueue
+from gradientmail_core.modes.patterns.unit_claims import UnitClaims
+from gradientmail_core.node.node_base import NodeBase
 from gradientmail_core.protocol.pattern_records import RankKey
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
 from gradientmail_core.utils.limits import check_limit

@@ -15,8 +15,6 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Final, Protocol, runtime_checkable
 
-from gradientmail_core.engine.remote_checkpoint_storage import FALLBACK_FRESH, RemoteCheckpointStore
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.events import (
     RemoteCheckpointFailed,
@@ -24,6 +22,8 @@ from gradientmail_core.events import (
     RemoteCheckpointSaved,
     RemoteCheckpointSkipped,
 )
+from gradientmail_core.membership.remote_checkpoint_storage import FALLBACK_FRESH, RemoteCheckpointStore
+from gradientmail_core.membership.run import Host
 from gradientmail_core.migrate.older_states import read_checkpoint
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop

@@ -2,15 +2,15 @@
 
 The script's own checkpoint comes first. Without one, a node resumes from its remote checkpoint if it has asked for
 those. Otherwise it takes the *handover* of a node that had to stop: mainly that node's optimizer state
-(:mod:`gradientmail_core.engine.optimizer_handover`).
+(:mod:`gradientmail_core.membership.optimizer_handover`).
 """
 
 import contextlib
 from collections.abc import Callable, Mapping
 
-from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import HandoverSkipped, HandoverTaken
+from gradientmail_core.membership.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.migrate.older_states import read_handover_part
 from gradientmail_core.session.runtime.remote_checkpoint import RemoteCheckpointer
 from gradientmail_core.session.runtime.signals.sigterm import TERMINATION

@@ -9,9 +9,9 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from gradientmail_core.adapters import framework_of
-from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.engine.node_base import NodeBase
 from gradientmail_core.events import join_names
+from gradientmail_core.membership.learner_interface import LearnerInterface
+from gradientmail_core.node.node_base import NodeBase
 from gradientmail_core.protocol.pattern_records import barrier_arrival_key, parse_arrival
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
 from gradientmail_core.tensors.model import Model

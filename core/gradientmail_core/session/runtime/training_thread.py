@@ -5,8 +5,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import TypeVar
 
-from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.events import NodeWaiting, join_names
+from gradientmail_core.membership.learner_interface import LearnerInterface
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
 from gradientmail_core.session.runtime.signals.sigterm import TERMINATION
 from gradientmail_core.session.runtime.wiring import Parts

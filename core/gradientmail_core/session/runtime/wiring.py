@@ -10,10 +10,6 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.adapters import framework_of
-from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.engine.node_base import NodeBase
-from gradientmail_core.engine.roles import Role
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
@@ -23,8 +19,12 @@ from gradientmail_core.mailbox.prices import AZURE, BYTES_PER_GB, GCS, OWN_STORE
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.public_access import ALLOW_PUBLIC, check_private
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.membership.learner_interface import LearnerInterface
+from gradientmail_core.membership.roles import Role
+from gradientmail_core.membership.run import Host
 from gradientmail_core.migrate.older_manifests import read_older_manifest
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
+from gradientmail_core.node.node_base import NodeBase
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Final
 
-from gradientmail_core.engine.run_lookup import find_run
-from gradientmail_core.engine.same_model import compare_models, has_same_tensors
+from gradientmail_core.membership.run_lookup import find_run
+from gradientmail_core.membership.same_model import compare_models, has_same_tensors
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.training_records import CONTENT_OF, Identity, TrainingRecord
 from gradientmail_core.session.runtime.joining import describe_joining

@@ -28,10 +28,10 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.adapters.description.initial_weights import Samples, sample_module
-from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import suggest_url
 from gradientmail_core.mailbox import Mailbox, MemoryMailbox
+from gradientmail_core.membership.same_model import JOIN_ANYWAY
 from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.trainings.stage import Stage

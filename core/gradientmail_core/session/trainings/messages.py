@@ -5,10 +5,10 @@ import shlex
 import sys
 from typing import Final
 
-from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import GradientMailError, RunFinished, RunMismatch, RunUnfinished
 from gradientmail_core.events import join_names, suggest_url
 from gradientmail_core.mailbox.urls import parse_file_url
+from gradientmail_core.membership.same_model import JOIN_ANYWAY
 from gradientmail_core.protocol.training_records import HASHED, Identity
 from gradientmail_core.session.trainings.command_line import name_files
 from gradientmail_core.session.trainings.progress import Progress

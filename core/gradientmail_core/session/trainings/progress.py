@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.inspect.kept_lookup import find_newest_model
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.decision_log import read_decisions
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.keys import COMMITS, LIVE, commit_key

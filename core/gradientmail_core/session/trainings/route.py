@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import astuple, replace
 from typing import TypeVar
 
-from gradientmail_core.engine.min_nodes import NEXT_JOB_WAIT_SECONDS
+from gradientmail_core.membership.min_nodes import NEXT_JOB_WAIT_SECONDS
 from gradientmail_core.protocol.training_records import Beginning
 from gradientmail_core.session.runtime.arrival import Arrival
 from gradientmail_core.session.trainings.evidence import add_addresses

@@ -4,8 +4,8 @@ import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import RunMismatch
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord

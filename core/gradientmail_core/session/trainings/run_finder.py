@@ -9,10 +9,10 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
-from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import GradientMailError, RunMismatch
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.same_model import JOIN_ANYWAY
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.training_records import STOPPED, Beginning, Identity, TrainingRecord, best_key

@@ -17,10 +17,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.events import count_of
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.session.runtime.borrowed_mailbox import BorrowedMailbox
 from gradientmail_core.tensors.schema import Schema

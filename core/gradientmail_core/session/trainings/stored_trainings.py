@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch, RunNotFound
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.membership.run import Host
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.decision_log import READ_ATTEMPTS
 from gradientmail_core.protocol.keys import MANIFEST

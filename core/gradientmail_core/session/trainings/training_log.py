@@ -8,14 +8,14 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final
 
-from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.events import log_event
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.run_lookup import FoundRun, find_run
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import CREATION

@@ -11,11 +11,11 @@ from typing import Annotated, Final
 
 from cyclopts import Parameter
 
-from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.hosts.options.project_options import read_project_places
 from gradientmail_core.hosts.options.settings import MachineSettings, parse_hosts
 from gradientmail_core.hosts.store import find_directory
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.session.admin.command_connection import Connection, run_connected
 from gradientmail_core.session.admin.training_list import ListedTraining, list_trainings, remove_training
 from gradientmail_core.tools.cli.project_run import find_project_run

@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
-from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxError, RunMismatch
 from gradientmail_core.inspect.compaction import CompactionFailed, compact_job, count_idle_seconds
 from gradientmail_core.inspect.gc_rules import (
@@ -27,6 +26,7 @@ from gradientmail_core.inspect.gc_rules import (
     read_mailbox,
 )
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
+from gradientmail_core.membership.run import Host
 from gradientmail_core.session.admin.command_connection import Connection, run_connected
 from gradientmail_core.tools.cli.project_run import find_project_run
 from gradientmail_core.tools.cli.shared_options import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, ProjectUrl

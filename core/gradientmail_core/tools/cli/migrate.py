@@ -3,10 +3,10 @@
 import asyncio
 from dataclasses import replace
 
-from gradientmail_core.engine.run_lookup import find_run
-from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import join_names
+from gradientmail_core.membership.run_lookup import find_run
+from gradientmail_core.membership.store_capabilities import adapt_mailbox, capabilities_from
 from gradientmail_core.migrate.job_upgrade import needs_upgrade, upgrade_job
 from gradientmail_core.migrate.tape.conversion import Conversion, convert_run
 from gradientmail_core.migrate.tape.converted_mailbox import CONVERTED_FOLDER

@@ -13,7 +13,6 @@ from rich.table import Table
 
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
-from gradientmail_core.diloco.rounds.job_traffic import USUAL_RENT, advise_on_bill
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import BudgetLimitsMerges, count_of
 from gradientmail_core.mailbox import open_mailbox
@@ -26,6 +25,7 @@ from gradientmail_core.mailbox.doctor_checks import (
     run_checks,
 )
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
+from gradientmail_core.node.rounds.job_traffic import USUAL_RENT, advise_on_bill
 from gradientmail_core.protocol.records import MAX_PARTICIPANTS
 from gradientmail_core.tools.cli.model_size import find_model_size
 from gradientmail_core.tools.cli.shared_options import (

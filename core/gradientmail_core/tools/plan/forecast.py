@@ -10,17 +10,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from gradientmail_core.algorithms import job_rhythm
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.job import rhythm
 from gradientmail_core.algorithms.merge_interval import choose_resting_interval, count_busy_seconds
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
-from gradientmail_core.diloco.rounds.job_traffic import REQUESTS_PER_WRITE, JobTraffic
-from gradientmail_core.diloco.rounds.merge_cost import MergeCost
-from gradientmail_core.diloco.syncer.merge_warnings import find_budget_limit
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.job import capacity
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
+from gradientmail_core.node.rounds.job_traffic import REQUESTS_PER_WRITE, JobTraffic
+from gradientmail_core.node.rounds.merge_cost import MergeCost
+from gradientmail_core.node.syncer.merge_warnings import find_budget_limit
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.tools.plan.processor import (
     ALIGN_COPIES,
@@ -214,7 +214,7 @@ def forecast_job(request: PlanRequest) -> Forecast:
 def forecast_budget_limit(request: PlanRequest, settings: DiLoCo) -> BudgetLimitsMerges | None:
     """Return a warning if the budget makes merges much rarer than wanted in the middle of the training; else None."""
     sharing = _Sharing(request, settings, request.nodes)
-    wanted = job_rhythm.find_usual_interval(request.steps, request.nodes, sharing.merge_steps)
+    wanted = rhythm.find_usual_interval(request.steps, request.nodes, sharing.merge_steps)
     return find_budget_limit(sharing.cost, wanted, request.step_seconds, request.prices, Timeouts())
 
 
@@ -256,7 +256,7 @@ class _Sharing:
         fragments = self.settings.fragments
         seconds = estimate_work_seconds(request.parameters, self.nodes, fragments)
         if request.trains_on_cpu:
-            seconds += job_rhythm.estimate_request_seconds(fragments, request.latency)
+            seconds += rhythm.estimate_request_seconds(fragments, request.latency)
         return request.slowdown * seconds
 
     @property
@@ -280,7 +280,7 @@ class _Sharing:
     def affordable_steps(self) -> int:
         """A node's fewest steps between two merges that the budget allows."""
         seconds = self.cost.find_affordable_interval(self.request.prices, Timeouts())
-        return job_rhythm.choose_interval(1, self.request.step_seconds, 0.0, seconds)
+        return rhythm.choose_interval(1, self.request.step_seconds, 0.0, seconds)
 
     @property
     def shortest_interval(self) -> float:

@@ -8,10 +8,10 @@ from typing import Final
 from gradientmail_core.algorithms.default_codec import FORMATS, choose_lone_codec, count_bytes
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.full_copy_interval import MAX_CHANGES
-from gradientmail_core.algorithms.job_rhythm import find_usual_interval
+from gradientmail_core.algorithms.job.rhythm import find_usual_interval
 from gradientmail_core.algorithms.merge_interval import choose_lone_interval, count_busy_seconds
-from gradientmail_core.diloco.aggregator.full_copy_upload import JOINING_CHANGES
-from gradientmail_core.diloco.rounds.merge_cost import MergeCost
+from gradientmail_core.node.aggregator.full_copy_upload import JOINING_CHANGES
+from gradientmail_core.node.rounds.merge_cost import MergeCost
 from gradientmail_core.tools.plan.processor import estimate_work_seconds
 from gradientmail_core.tools.plan.request import PlanRequest
 

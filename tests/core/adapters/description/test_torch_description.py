@@ -6,7 +6,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
 from gradientmail_core import RunMismatch
 from gradientmail_core.adapters.description.torch_description import describe_held_out, describe_learning_rates
-from tests.core.engine.test_same_model import join
+from tests.core.membership.test_same_model import join
 
 peft = pytest.importorskip("peft")
 nodes = pytest.importorskip("tests.hf.nodes")

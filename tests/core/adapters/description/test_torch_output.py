@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.utils import prune
 
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.engine.same_output import OutputGap
+from gradientmail_core.membership.same_output import OutputGap
 
 transformers = pytest.importorskip("transformers")
 

@@ -5,7 +5,7 @@ mx = pytest.importorskip("mlx.core")
 from mlx import nn, optimizers  # noqa: E402
 
 from gradientmail_core.adapters.mlx.step_scaling import ScaledOptimizers, without_scaling  # noqa: E402
-from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling  # noqa: E402
+from gradientmail_core.algorithms.job.rate import UNSCALED, Scaling  # noqa: E402
 
 
 def train(optimizer, scalings, dtype=mx.float32):

@@ -4,7 +4,7 @@ from torch import nn
 
 from gradientmail_core.adapters.torch.optimizers import ModelOptimizers
 from gradientmail_core.adapters.torch.step_scaling import ScaledOptimizers
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 
 
 def take_turns(loss, optimizers):

@@ -11,15 +11,15 @@ import pytest
 import torch
 
 from gradientmail_core.adapters import instances
-from gradientmail_core.adapters.torch.lr_schedules import ScriptSchedules, find_schedulers
-from gradientmail_core.script_reader.missed_steps import (
+from gradientmail_core.adapters.script_reader.missed_steps import (
     MAX_REPEATS,
     MissedSteps,
     find_last_periodic_steps,
     find_switches,
 )
-from gradientmail_core.script_reader.script_loop import read_loop
-from gradientmail_core.script_reader.step_condition import StepCondition, find_conditions
+from gradientmail_core.adapters.script_reader.script_loop import read_loop
+from gradientmail_core.adapters.script_reader.step_condition import StepCondition, find_conditions
+from gradientmail_core.adapters.torch.lr_schedules import ScriptSchedules, find_schedulers
 
 LATE = 17
 

@@ -8,7 +8,7 @@ import torch
 from prodigyopt import Prodigy
 
 from gradientmail_core.adapters.torch.step_scaling import ProdigyScaling, ScaledOptimizers
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 
 scaled = ScaledOptimizers(None)
 
@@ -110,7 +110,7 @@ def test_training_does_not_stop_for_imports_before_there_is_an_optimizer():
 import sys, torch
 import gradientmail_core.adapters.torch.model
 from gradientmail_core.adapters.torch.step_scaling import ScaledOptimizers
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 
 scaled = ScaledOptimizers(None)
 scaled.begin_step(Scaling(2))

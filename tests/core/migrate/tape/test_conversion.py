@@ -8,15 +8,15 @@ import pytest
 
 from gradientmail_core import MailboxDenied, MemoryMailbox, RunMismatch
 from gradientmail_core.algorithms.diloco import parse_diloco
-from gradientmail_core.diloco.rounds.commit_reader import load_latest_commits
-from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
-from gradientmail_core.engine.run import Host, Run
-from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.membership.remote_checkpoint_storage import RemoteCheckpointStore
+from gradientmail_core.membership.run import Host, Run
+from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.migrate.older_manifests import read_older_manifest
 from gradientmail_core.migrate.older_states import read_state
 from gradientmail_core.migrate.tape.conversion import convert_run
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.migrate.tape.tape_view import view_tape_run
+from gradientmail_core.node.rounds.commit_reader import load_latest_commits
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import digest
 from tests.released.stored_runs import TAPE, read_objects, unpack

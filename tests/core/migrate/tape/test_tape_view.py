@@ -3,8 +3,8 @@ import random
 import pytest
 
 from gradientmail_core import MemoryMailbox, RunMismatch
-from gradientmail_core.engine.run import Host
 from gradientmail_core.inspect.history import HistoryReader
+from gradientmail_core.membership.run import Host
 from gradientmail_core.migrate.older_manifests import read_older_manifest
 from gradientmail_core.migrate.tape.tape_view import view_tape_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts

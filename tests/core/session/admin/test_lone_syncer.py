@@ -4,7 +4,7 @@ from gradientmail_core.events import RoundCommitted, SessionEnded
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.admin.lone_syncer import run_syncer
-from tests.core.engine.parts import Place
+from tests.core.membership.parts import Place
 from tests.simulator.node import wait_until_done
 from tests.simulator.stored_run import read_commit_log
 from tests.simulator.virtual_time import VirtualClock

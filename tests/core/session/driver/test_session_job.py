@@ -9,7 +9,7 @@ from gradientmail_core import Session
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import JobSummary, WorkRepeated
 from gradientmail_core.session import load_latest
-from gradientmail_core.session.driver import job_timer, session_job
+from gradientmail_core.session.driver import session_job, timer
 from gradientmail_core.tools.cli.main import run_command
 from tests.simulator.node import ToyModel
 
@@ -106,8 +106,8 @@ for step in session.join().split(list(range(40)), epochs=1):
 @pytest.mark.parametrize(("saved", "is_worth_it"), [(1e6, True), (1e-6, False)])
 def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monkeypatch):
     calls = []
-    monkeypatch.setattr(job_timer, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or saved)
-    monkeypatch.setattr(job_timer, "estimate_from_quiet_steps", lambda *_: 2 * saved)  # the lower estimate counts
+    monkeypatch.setattr(timer, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or saved)
+    monkeypatch.setattr(timer, "estimate_from_quiet_steps", lambda *_: 2 * saved)  # the lower estimate counts
     for _, _, events in train_two(tmp_path, split_work=True):
         [summary] = [event for event in events if isinstance(event, JobSummary)]
         assert (summary.alone_seconds, summary.is_worth_it) == (saved, is_worth_it)

@@ -3,7 +3,7 @@ import torch
 
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch.model import TorchModel
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job.rate import Scaling
 from gradientmail_core.events import UpdateUnchecked
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.protocol.update_checks import Rate

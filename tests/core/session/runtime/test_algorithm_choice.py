@@ -11,7 +11,7 @@ import gradientmail_core as gm
 from gradientmail_core import events
 from gradientmail_core.algorithms.choices import ALGORITHMS
 from gradientmail_core.algorithms.preset import NODE_FIELDS
-from gradientmail_core.engine import node_base
+from gradientmail_core.node import node_base
 from gradientmail_core.session.admin.download import download_model
 from tests.released import job_program
 from tests.simulator.node import ToyModel
@@ -63,7 +63,7 @@ def test_joiner_that_loses_the_race_to_create_the_run_takes_gossip(tmp_path, mon
         return answers.pop() if answers else await find_run(host)
 
     monkeypatch.setattr(node_base, "find_run", find_run_late)
-    monkeypatch.setattr("gradientmail_core.engine.run_creation._is_from_earlier_process", lambda *_: False)
+    monkeypatch.setattr("gradientmail_core.membership.run_creation._is_from_earlier_process", lambda *_: False)
     assert train(tmp_path)[0] == gm.FactoredGossip()
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from gradientmail_core import ConfigurationError, RunMismatch
-from tests.core.engine.test_same_model import join, network
+from tests.core.membership.test_same_model import join, network
 
 
 def test_node_can_join_anyway(tmp_path, monkeypatch, caplog):

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.events import (
     RemoteCheckpointFailed,
     RemoteCheckpointIncomplete,
@@ -15,6 +14,7 @@ from gradientmail_core.events import (
     log_event,
 )
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.membership.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.protocol.saved_state import SavedState
 from tests.simulator.node import ToyModel
 

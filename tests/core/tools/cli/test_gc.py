@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.diloco.rounds import takeover_timeout
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, RunMismatch
+from gradientmail_core.node.rounds import takeover_timeout
 from gradientmail_core.protocol.keys import SnapshotKey, blob_key
 from gradientmail_core.session.admin.download import download_model
 from gradientmail_core.tools.cli.main import run_command

@@ -23,7 +23,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
+from gradientmail_core.membership.lost_objects import MIN_FAILED_READS
 from gradientmail_core.session.runtime.signals.sigterm import GRACE_VARIABLE, TERMINATION, send_sigterm
 from gradientmail_core.utils.limits import check_limit
 from gradientmail_core.utils.units import parse_seconds

@@ -54,7 +54,7 @@ class LoopProbes:
             "accelerate.accelerator": self._watch_accelerator,
             "accelerate.data_loader": self._watch_prepared_loaders,
             "gradientmail_hf.accelerate": self._watch_shared_loop,
-            "gradientmail_core.session.driver.job_data": self._watch_job_data,
+            "gradientmail_core.session.driver.data": self._watch_job_data,
             "gradientmail_core.session.loop.loop_state": self._watch_validations,
             "gradientmail_core.session.session": lambda module: self._watch_split(module.Session),
             "gradientmail_core.session.loop.unshared_data": self._watch_unshared_data,

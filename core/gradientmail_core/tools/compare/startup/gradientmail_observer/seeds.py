@@ -41,7 +41,7 @@ class Seeds:
             "transformers.trainer_callback": lambda module: self._seed_calls(module.CallbackHandler, "call_event"),
             "lightning.pytorch": self._seed_lightning,
             "pytorch_lightning": self._seed_lightning,
-            "gradientmail_core.session.driver.job_data": _drop_step_seeds,
+            "gradientmail_core.session.driver.data": _drop_step_seeds,
         }
 
     def reset(self, key: object = None) -> None:
