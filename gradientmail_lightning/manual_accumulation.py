@@ -80,7 +80,6 @@ class GradientWatch:
             unused.difference_update(used)
 
     def end_batch(self) -> None:
-        """Note that a batch ends."""
         self._idle_passes = set()
         if self._has_stepped:
             return
@@ -113,7 +112,6 @@ class ManualAccumulation:
         """The batches in which the optimizers haven't stepped once each."""
 
     def begin_batch(self) -> None:
-        """Note that a batch starts."""
         self._step_before = self._trainer.global_step
         self.watch.begin_batch()
 

@@ -78,7 +78,6 @@ class StepCounter:
         self._hooks = [optimizer.register_step_post_hook(self.note_optimizer_step) for optimizer in hookable]
 
     def remove_hooks(self) -> None:
-        """Remove this counter's hooks from the optimizers."""
         for hook in self._hooks:
             hook.remove()
 

@@ -42,5 +42,4 @@ class EpochSchedules:
                 skip_calls(prepared, number - calls, self._accelerator)
 
     def count_steps(self) -> list[int]:
-        """Return the steps that each scheduler has made."""
         return [prepared.scheduler.last_epoch for prepared in self._schedulers]

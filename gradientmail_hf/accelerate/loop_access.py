@@ -296,7 +296,6 @@ class LoopAccess(TorchAccess, JobLoop):
         return digests
 
     def _list_optimized(self) -> set[torch.Tensor]:
-        """Return the set of all parameters that the optimizer has."""
         return {parameter for group in self.optimizer.param_groups for parameter in group["params"]}
 
 

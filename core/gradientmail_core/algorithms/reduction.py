@@ -511,7 +511,6 @@ def _get_or_allocate(layout: FragmentLayout, out: FlatArray | None) -> FlatArray
 
 
 def _count_segments(spans: Sequence[SpanSegments]) -> int:
-    """Return the number of segments in all spans together."""
     return sum(map(len, spans))
 
 

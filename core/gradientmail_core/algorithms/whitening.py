@@ -71,12 +71,10 @@ class Band:
 
     @property
     def elements(self) -> int:
-        """The number of parameters in the band."""
         return _count_indices(self.rows) * _count_indices(self.columns)
 
     @cached_property
     def tiles(self) -> int:
-        """The number of tiles in the band."""
         return _count_indices(self.columns if self.is_tall else self.rows) // self.width
 
     @property
@@ -324,5 +322,4 @@ def _divide_evenly(length: int, max_length: int) -> list[slice]:
 
 
 def _count_indices(part: slice) -> int:
-    """Return the length of a slice that has a start and a stop."""
     return int(part.stop - part.start)

@@ -97,7 +97,6 @@ class NamedMailboxes:
         return self._stores[number].answer(call)
 
     def close(self) -> None:
-        """Close all mailboxes."""
         for store in self._stores:
             store.close()
 

@@ -60,13 +60,11 @@ class EvaluationPlan:
         return sorted(steps - self.dropped)
 
     def with_step(self, step: int) -> "EvaluationPlan":
-        """Return the plan with an evaluation after this step."""
         if self.between(step - 1, step):
             return self
         return replace(self, added=self.added | {step}, dropped=self.dropped - {step})
 
     def without_step(self, step: int) -> "EvaluationPlan":
-        """Return the plan without an evaluation after this step."""
         return replace(self, dropped=self.dropped | {step}) if self.between(step - 1, step) else self
 
 

@@ -128,7 +128,6 @@ class MailboxWrapper:
 
     @property
     def url(self) -> str:
-        """The inner mailbox's address."""
         return self._inner.url
 
     @property
@@ -141,7 +140,6 @@ class MailboxWrapper:
         return await self._inner.get(key, limit=limit)
 
     async def put(self, key: str, body: Body) -> None:
-        """Write an object to the inner mailbox."""
         await self._inner.put(key, body)
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
@@ -154,11 +152,9 @@ class MailboxWrapper:
             yield entry
 
     async def delete(self, key: str) -> None:
-        """Delete an object from the inner mailbox, if it exists."""
         await self._inner.delete(key)
 
     async def close(self) -> None:
-        """Close the inner mailbox."""
         await self._inner.close()
 
 

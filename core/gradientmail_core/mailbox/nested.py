@@ -22,7 +22,6 @@ class NestedMailbox:
 
     @property
     def url(self) -> str:
-        """The address of the folder."""
         address, mark, query = self.outer.url.partition("?")
         return f"{address.rstrip('/')}/{self._prefix.rstrip('/')}{mark}{query}"
 
@@ -54,7 +53,6 @@ class NestedMailbox:
             yield Entry(entry.key.removeprefix(self._prefix), entry.size, entry.modified)
 
     async def delete(self, key: str) -> None:
-        """Delete an object from the folder, if it exists."""
         await self.outer.delete(self._prefix + key)
 
     async def wait_for(self, key: str) -> bool:
@@ -62,5 +60,4 @@ class NestedMailbox:
         return isinstance(self.outer, SupportsNotices) and await self.outer.wait_for(self._prefix + key)
 
     async def close(self) -> None:
-        """Close the outer mailbox."""
         await self.outer.close()

@@ -95,5 +95,4 @@ class MeteredMailbox(MailboxWrapper):
         return isinstance(self._inner, SupportsNotices) and await self._inner.wait_for(key)
 
     def _count(self, name: CounterName, amount: int = 1) -> None:
-        """Add ``amount`` to the usage counter called ``name``."""
         self._usage = replace(self._usage, **{name: getattr(self._usage, name) + amount})

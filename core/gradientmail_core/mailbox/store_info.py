@@ -51,6 +51,4 @@ class SupportsUnfinishedWrites(Protocol):
 class SupportsStoreInfo(Protocol):
     """A mailbox whose store reports its clock or settings."""
 
-    async def read_store_info(self) -> StoreInfo:
-        """Ask the store for its clock and its settings."""
-        ...
+    async def read_store_info(self) -> StoreInfo: ...

@@ -270,7 +270,6 @@ def parse_s3_url(url: str) -> S3Location:
 
 
 def _parse_amazon_url(url: StoreUrl) -> S3Location:
-    """Return the location that ``s3://bucket/prefix`` names."""
     return _apply_query(url, url.host, url.path, None)
 
 

@@ -28,7 +28,6 @@ LEASE_RETENTION_TIMEOUTS = 10  # a node that restarts meanwhile finds its heartb
 
 
 def _without(nodes: tuple[str, ...], excluded: Collection[str]) -> tuple[str, ...]:
-    """Return ``nodes`` without the ``excluded`` ones, in the same order."""
     return tuple(node for node in nodes if node not in excluded) if excluded else nodes
 
 

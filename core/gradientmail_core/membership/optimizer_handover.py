@@ -216,7 +216,6 @@ class HandoverWriter:
         await self._host.mailbox.put(key, canonical_json(record))
 
     def _make_key(self, part: StoredPart) -> str:
-        """Return the key under which a part is stored in the mailbox."""
         return f"{self._folder}{part.number:06d}"
 
 

@@ -126,7 +126,6 @@ class RemoteCheckpointStore:
         return self._newest_number
 
     def _parse_number(self, folder: str) -> int:
-        """Return the checkpoint number in a folder's path."""
         return int(folder.removeprefix(self._prefix).partition("-")[0])
 
     async def _list_objects(self) -> list[tuple[str, str]]:

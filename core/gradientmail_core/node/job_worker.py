@@ -64,7 +64,6 @@ class JobWorker:
 
     @property
     def awaits_merge(self) -> bool:
-        """Whether a snapshot of this node waits for its merge."""
         return bool(self._learner.outstanding)
 
     def find_missing(self) -> StepSet:

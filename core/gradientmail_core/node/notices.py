@@ -41,7 +41,6 @@ class Notices:
         return has_news
 
     def close(self) -> None:
-        """Stop waiting for notices."""
         for watch in self._watches.values():
             watch.cancel()
 

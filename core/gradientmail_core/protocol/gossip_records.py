@@ -71,7 +71,6 @@ class RosterKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"{gossip_prefix(self.round)}roster"
 
 
@@ -89,7 +88,6 @@ class MeanKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"{gossip_prefix(self.round)}{'mean' if self.full else 'mix1'}-{self.fragment:03d}"
 
 
@@ -111,7 +109,6 @@ class ShareKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return gossip_prefix(self.round) + self._name
 
     @property
@@ -188,7 +185,6 @@ class RosterRecord:
             raise InvalidField("it contains a member twice")
 
     def encode(self) -> bytes:
-        """Return the roster as canonical JSON."""
         return canonical_json(self)
 
     @property
@@ -240,7 +236,6 @@ class MeanRecord:
     format: Literal[1] = FORMAT
 
     def encode(self) -> bytes:
-        """Return the record as canonical JSON."""
         return canonical_json(self)
 
 

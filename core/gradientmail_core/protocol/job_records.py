@@ -137,7 +137,6 @@ class Assignment:
         return StepSet.between(0, self.job.steps) - self.earlier
 
     def encode(self) -> bytes:
-        """Return the assignment as canonical JSON."""
         return canonical_json(self)
 
 

@@ -68,7 +68,6 @@ class KeptList:
     scored_step: Count = 0
 
     def encode(self) -> bytes:
-        """Return the list as canonical JSON."""
         return canonical_json(self)
 
     def find(self, id: int | None) -> KeptModel | None:

@@ -98,7 +98,6 @@ class HeartbeatKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"{HEARTBEATS}{self.node}/{self.number:010d}-{self.state}{self.step}-{self.incarnation}"
 
 
@@ -111,7 +110,6 @@ class CommitHintKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"live/latest/{self.fragment:03d}/{self.round:010d}"
 
 
@@ -124,7 +122,6 @@ class ClaimKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"live/claims/{self.round:010d}/{self.number:03d}"
 
 
@@ -137,7 +134,6 @@ class SnapshotKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"live/deltas/{self.round:010d}/{self.node}"
 
 
@@ -149,7 +145,6 @@ class MissingPayloadKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"live/missing/{self.round:010d}"
 
 
@@ -164,7 +159,6 @@ class WantedCopyKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"live/wanted/{self.fragment:03d}"
 
 

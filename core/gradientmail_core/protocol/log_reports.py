@@ -170,7 +170,6 @@ def _encode_value(value: Value) -> object:
 
 
 def _parse_log(stored: dict[str, object]) -> NodeLog:
-    """Parse one of a report's logs."""
     values: dict[str, Value] = {}
     for pair in convert(stored, _StoredValues).values:
         match pair:

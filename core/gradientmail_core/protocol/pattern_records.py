@@ -66,7 +66,6 @@ class UnitKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         name = self.action if self.action == "done" else f"{self.action}-{self.number:04d}"
         return f"units/{self.queue}/{self.block:08d}/{name}"
 
@@ -94,7 +93,6 @@ class RankKey:
 
     @property
     def path(self) -> str:
-        """The full key in the mailbox, as a string."""
         return f"{self.kind}/{self.rank:04d}/{self.term:06d}"
 
 
@@ -136,7 +134,6 @@ class UnitRecord:
     format: Literal[1] = FORMAT
 
     def encode(self) -> bytes:
-        """Return the record as canonical JSON."""
         return canonical_json(self)
 
 

@@ -489,7 +489,6 @@ class Claim:
     format: Literal[1] = FORMAT
 
     def encode(self) -> bytes:
-        """Return the claim as canonical JSON."""
         return canonical_json(self)
 
 

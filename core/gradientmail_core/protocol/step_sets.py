@@ -63,7 +63,6 @@ class StepSet:
         return StepSet(tuple(joined))
 
     def __sub__(self, other: "StepSet") -> "StepSet":
-        """Return the steps of this set that aren't in ``other``."""
         if not (self.ranges and other.ranges):
             return self
         remaining: list[tuple[int, int]] = []

@@ -94,7 +94,6 @@ class Suspect:
 
     @property
     def node(self) -> str:
-        """The name of the suspected node."""
         return self.size.node
 
     @property

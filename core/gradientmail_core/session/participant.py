@@ -534,7 +534,6 @@ class Participant:
 
     @property
     def mailbox_url(self) -> str:
-        """The address of the run."""
         return self._parts.meter.url
 
     @property

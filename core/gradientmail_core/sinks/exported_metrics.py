@@ -86,7 +86,6 @@ class Measurement:
 
     @property
     def metric(self) -> Metric:
-        """The definition of the metric that this value belongs to."""
         return METRICS_BY_NAME[self.name]
 
 

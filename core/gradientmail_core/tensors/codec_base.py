@@ -28,7 +28,6 @@ class PartSpec:
 
     @property
     def nbytes(self) -> int:
-        """Size in bytes."""
         return self.count * ELEMENT_BYTES[self.dtype]
 
 

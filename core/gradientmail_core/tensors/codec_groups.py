@@ -50,9 +50,7 @@ class Coder(Protocol):
         ...
 
     @property
-    def scales_per_group(self) -> int:
-        """Number of scales for each group."""
-        ...
+    def scales_per_group(self) -> int: ...
 
     def encode(self, rows: Rows, scales: Uint8Array, packed: Uint8Array) -> None:
         """Quantize each row as one group, for at most ``SPAN`` elements in all.

@@ -58,7 +58,6 @@ class Schema:
 
     @property
     def elements(self) -> int:
-        """Number of elements in all tensors."""
         return sum(tensor.elements for tensor in self.tensors)
 
     def inside_model(self) -> "Schema":
@@ -81,7 +80,6 @@ class Schema:
 
     @property
     def names(self) -> frozenset[str]:
-        """The names of all tensors."""
         return frozenset(tensor.name for tensor in self.tensors)
 
     @property
@@ -111,7 +109,6 @@ class Piece:
 
     @property
     def elements(self) -> int:
-        """Number of elements."""
         return math.prod(self.shape)
 
     @property

@@ -61,7 +61,6 @@ def read_up_to(stream: Iterable[object], length: int, epoch: int) -> Iterator[ob
 
 
 def _make_length_error(actual: str, length: int, epoch: int) -> ConfigurationError:
-    """Return the error for an ``epoch`` that has ``actual`` batches instead of the planned ``length``."""
     return ConfigurationError(
         f"The job's epochs have {length:,} batches, but the data has {actual} in epoch {epoch}.",
         "Set limit_train_batches to a number that every epoch reaches, or pass split_work=False. Use another mailbox.",

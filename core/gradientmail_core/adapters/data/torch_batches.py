@@ -48,7 +48,6 @@ class InputDigest:
         return b"".join(digests)
 
     def close(self) -> None:
-        """Remove the hook from the module."""
         if self._hook is not None:
             self._hook.remove()
 

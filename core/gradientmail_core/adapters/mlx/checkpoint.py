@@ -25,9 +25,7 @@ class PlainStateful(Protocol):
         """Return the object's state, to be saved in a checkpoint."""
         ...
 
-    def load_state_dict(self, state_dict: dict[str, object]) -> object:
-        """Restore the object from a state that :meth:`state_dict` has returned."""
-        ...
+    def load_state_dict(self, state_dict: dict[str, object]) -> object: ...
 
 
 class MlxCheckpoint:

@@ -157,7 +157,6 @@ class MlxModel:
     read_bf16 = read
 
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
-        """Overwrite the fragment's parameters with ``values``."""
         host_arrays: dict[str, HostArray] = {}
         for piece in layout.pieces:
             flat = values[piece.offset : piece.offset + piece.elements]

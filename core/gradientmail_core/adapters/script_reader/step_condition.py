@@ -211,7 +211,6 @@ class ConditionReader(ast.NodeTransformer):
         return _make_name(STEP) if node.attr == self._counter else self.generic_visit(node)
 
     def visit_NamedExpr(self, node: ast.NamedExpr) -> ast.expr:
-        """Replace ``name := value`` with the expanded ``value``."""
         return self._expand(node.value)
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
@@ -352,5 +351,4 @@ def _make_name(name: str) -> ast.Name:
 
 
 def _list_names(node: ast.AST) -> set[str]:
-    """Return the names of all variables in a syntax tree."""
     return {part.id for part in ast.walk(node) if isinstance(part, ast.Name)}

@@ -20,11 +20,9 @@ class GameWatch:
         self._gradients: WeakKeyDictionary[Optimizer, Tensor | None] = WeakKeyDictionary()
 
     def add(self, optimizer: Optimizer) -> None:
-        """Watch one more of the model's optimizers."""
         self._optimizers.add(optimizer)
 
     def note_update(self, optimizer: Optimizer) -> None:
-        """Note that an optimizer has just stepped."""
         # Layer-wise optimizers share one loss, but step during its backward pass. PyTorch disables gradients there.
         if self.is_game or len(self._optimizers) < 2 or not torch.is_grad_enabled():
             return
@@ -35,7 +33,6 @@ class GameWatch:
             self.is_game = gradient is not self._gradients[optimizer]
 
     def end_step(self) -> None:
-        """Note that a training step has ended."""
         self._gradients.clear()
 
 

@@ -171,7 +171,6 @@ def _advance(scheduler: Any, count: int) -> None:
 
 
 def _is_number_list(values: object, count: int) -> bool:
-    """Return whether ``values`` is a list of exactly ``count`` numbers."""
     if not isinstance(values, list) or len(values) != count:
         return False
     return all(isinstance(value, int | float) for value in values)

@@ -53,7 +53,6 @@ class SavedSchedule:
 
 
 def _clone_if_tensor(value: object) -> object:
-    """Return a clone of a tensor, and any other value as it is."""
     return value.clone() if isinstance(value, Tensor) else value
 
 

@@ -358,7 +358,6 @@ class TorchModel:
 
     @torch.no_grad()
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
-        """Overwrite the fragment's parameters with ``values``."""
         with self._writing(_parameter_names(layout)):
             for piece in layout.pieces:
                 flat = values[piece.offset : piece.offset + piece.elements]
@@ -573,7 +572,6 @@ class TorchModel:
         ]
 
     def _names_by_parameter(self) -> Mapping[Tensor, str]:
-        """Return a mapping from each merged tensor to its name."""
         return {tensor.parameter: name for name, tensor in self._trainable.items()}
 
     def find_newly_trainable(self) -> list[str]:

@@ -143,7 +143,6 @@ def _has_groups(optimizer: object) -> bool:
 
 
 def _list_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
-    """Return the tensors in all parameter groups of the optimizers, in order."""
     return [
         parameter
         for optimizer in filter(_has_groups, optimizers)

@@ -231,5 +231,4 @@ def _choose_watched(names: Sequence[str], count: int) -> Sequence[str]:
 
 
 def _to_array(sample: Tensor) -> Values:
-    """Return the tensor's values as a numpy array in fp64."""
     return to_host(sample).double().numpy()

@@ -102,7 +102,6 @@ class Loads:
         return use.is_offline or (is_quiet and (self.is_training or subject in use.subjects))
 
     def _add(self, note: dict[str, Any]) -> None:
-        """Record one note."""
         if note.get("is_training"):
             self.is_training = True
             self._training_since = note["time"]

@@ -32,7 +32,6 @@ class PackageOverlay:
         return hashlib.sha256(json.dumps([versions, sorted(self.removed)]).encode()).hexdigest()
 
     def add(self, files: dict[str, File], removed: Iterable[str] = ()) -> None:
-        """Add the files of one package."""
         self.files |= files
         self.removed += removed
 

@@ -70,7 +70,6 @@ class Package:
 
     @property
     def is_from_conda(self) -> bool:
-        """Whether conda has installed it."""
         return self.conda is not None or (self.installed is not None and _read_installer(self.installed) == "conda")
 
     @property

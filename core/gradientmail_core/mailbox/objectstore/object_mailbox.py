@@ -63,9 +63,7 @@ class Transport(Protocol):
         """
         ...
 
-    async def delete(self, path: str) -> None:
-        """Delete one object."""
-        ...
+    async def delete(self, path: str) -> None: ...
 
     async def find_unfinished_uploads(self, prefix: str, older_than: float, remove: bool) -> UnfinishedWrites:
         """Count the unfinished uploads below ``prefix`` that began at least ``older_than`` seconds ago.
@@ -166,7 +164,6 @@ class ObjectMailbox:
                     yield Entry(key, entry.size, entry.modified)
 
     async def delete(self, key: str) -> None:
-        """Delete an object, if it exists."""
         path = self._root + check_key(key)
         await self._request_expecting(f"DELETE {key}", ErrorKind.MISSING, lambda: self._transport.delete(path))
 

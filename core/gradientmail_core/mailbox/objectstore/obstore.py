@@ -101,7 +101,6 @@ class ObstoreTransport:
             yield [Entry(item["path"], item["size"], item["last_modified"].timestamp()) for item in page]
 
     async def delete(self, path: str) -> None:
-        """Delete one object."""
         await obstore.delete_async(self._store, path)
         self._has_succeeded = True
 

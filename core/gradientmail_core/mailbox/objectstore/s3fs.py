@@ -104,7 +104,6 @@ class S3fsTransport:
         return list_pages(self._request, self._bucket, prefix, after)
 
     async def delete(self, path: str) -> None:
-        """Delete one object."""
         await self._request("delete_object", Bucket=self._bucket, Key=path)
 
     async def find_unfinished_uploads(self, prefix: str, older_than: float, remove: bool) -> UnfinishedWrites:

@@ -154,7 +154,6 @@ class TapeView:
         raise self._make_write_error()
 
     async def close(self) -> None:
-        """Close the underlying mailbox."""
         await self.original.close()
 
     def _make_write_error(self) -> RunMismatch:

@@ -43,7 +43,6 @@ class Inbox:
             return self._messages.pop(0)
 
     def has_commit(self, fragment: int) -> bool:
-        """Return whether a commit of this fragment is waiting in the queue."""
         return any(isinstance(message, LoadedCommit) and message.fragment == fragment for message in self)
 
 

@@ -146,7 +146,6 @@ def drop_unmerged(ledger: JobLedger) -> JobLedger:
 
 
 def _replace_fragment(ledger: JobLedger, fragment: int, steps: FragmentSteps) -> JobLedger:
-    """Return the ledger with the steps of one fragment replaced."""
     return replace(ledger, fragments=(*ledger.fragments[:fragment], steps, *ledger.fragments[fragment + 1 :]))
 
 

@@ -97,7 +97,6 @@ class LatestCommit:
         return (self.record.checks if self.record is not None else None) or UpdateChecks()
 
     def section(self, name: str) -> Section | None:
-        """Return the payload section of that name, if this version has one."""
         return next((section for section in self.sections if section.name == name), None)
 
     def advance(self, committed: CommittedRound, now: float) -> "LatestCommit":

@@ -88,7 +88,6 @@ class VersionSource:
         return await read_copy_record(self.mailbox, self.manifest, self.find_round(version))
 
     def find_round(self, version: int) -> int:
-        """Return the number of the round that makes this version of the fragment."""
         return version * len(self.manifest.plan) + self.layout.fragment
 
 

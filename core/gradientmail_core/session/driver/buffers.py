@@ -85,7 +85,6 @@ class JobBuffers:
         return encode_newest(self._step or 0, body)
 
     async def upload(self, body: bytes) -> None:
-        """Store the newest buffers."""
         with suppress(MailboxError):  # the next ones replace them
             await self._host.mailbox.put(NEWEST_BUFFERS, body)
         self._is_uploading = False

@@ -54,7 +54,6 @@ class LoopFollowers:
 
     @property
     def has_plateaus(self) -> bool:
-        """Whether the loop has a ``ReduceLROnPlateau`` scheduler."""
         return self.schedules is not None and bool(self.schedules.plateaus)
 
     def begin_step(self) -> None:

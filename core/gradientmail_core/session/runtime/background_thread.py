@@ -128,6 +128,5 @@ def _copy_outcome(outcome: "Future[T]", task: "asyncio.Task[T]") -> None:
 
 
 def _log_failure(future: "Future[Any]") -> None:
-    """Log a warning if a finished future has an exception."""
     if not future.cancelled() and (failure := future.exception()) is not None:
         logger.warning("Work in the background failed: %s", failure)

@@ -63,7 +63,6 @@ class CollectedGarbage:
 
     @property
     def objects(self) -> int:
-        """Number of removed objects."""
         return sum(figures["objects"] for figures in self.removed.values())
 
     @property

@@ -204,5 +204,4 @@ async def _follow_run(
 
 
 def _no_run_error(connection: Connection) -> RunNotFound:
-    """Build the error for a mailbox that has no run."""
     return RunNotFound(f"There is no run at {connection.host.mailbox.url}.", "Check the URL, or start the training.")

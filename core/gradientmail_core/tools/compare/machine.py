@@ -169,7 +169,6 @@ class Machine:
 
     @property
     def has_ended(self) -> bool:
-        """Whether :meth:`end` was called."""
         return self._record is not None
 
     def find(self, kind: str) -> list[Event]:

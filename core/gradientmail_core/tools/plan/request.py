@@ -92,7 +92,6 @@ class PlanRequest:
 
     @property
     def evaluations(self) -> int:
-        """The number of evaluations during the training."""
         return self.steps // self.eval_every if self.eval_every else 0
 
     @property

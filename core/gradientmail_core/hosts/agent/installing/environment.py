@@ -221,7 +221,6 @@ class Environment:
             self._tools.run(self.python, "-B", "-m", "compileall", "-qq", self._root / "packages", self._folder)
 
     def _make_installer(self) -> Installer:
-        """Return an installer for this environment."""
         target = self._folder if self._is_given else None
         return Installer(self._root, self._shared, self._tools, self.progress, self.python, target)
 
