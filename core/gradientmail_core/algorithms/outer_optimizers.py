@@ -128,7 +128,7 @@ class Isotropic(NamedAlgorithm):
     steps can't build up, and they follow the schedule of the inner learning rate.
 
     With ``split_work``, the step instead moves the model as far as the steps of all nodes would on one machine
-    (:mod:`gradientmail_core.algorithms.job.step`). Another ``lr`` than the default lengthens it in proportion.
+    (``algorithms/job/step.py``). Another ``lr`` than the default lengthens it in proportion.
     """
 
     lr: float = 1.25
