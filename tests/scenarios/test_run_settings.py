@@ -26,6 +26,7 @@ def join(mailbox, algorithm, model=None, **options):
     with gm.Session(
         model or ToyModel(), mailbox=mailbox, algorithm=algorithm, callbacks=[seen.append], **options
     ) as one:
+        assert (one.batch_part and one.batch_part.size) == one.batch_size
         one.abort()
     return one.batch_size, [setting for e in seen if isinstance(e, SettingsAdopted) for setting in e.settings]
 

@@ -478,7 +478,7 @@ class Node(NodeBase[Learner]):
 
     def _divide_batch(self, nodes: Collection[str]) -> Mapping[str, int]:
         """Return each node's number of samples in a global batch; nothing if ``global_batch_size`` isn't set."""
-        settings = self._settings or (self._run.settings if self._run is not None else None)
+        settings = self._run.settings if self._run is not None else self._settings
         if settings is None or settings.global_batch_size is None:
             return {}
         record = self.fragments[0].state.latest.record if self.fragments else None

@@ -112,5 +112,5 @@ def test_switching_a_rule_off_changes_the_model(rule):
 
 
 def test_page_names_each_rule():
-    page = (Path(__file__).parents[3] / "docs" / "job-rules.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs" / "job-rules.md").read_text(encoding="utf-8")
     assert [rule for rule in WITHOUT if f"[{rule}]" not in page] == []
