@@ -23,7 +23,7 @@ from gradientmail_core.hosts.installing.packages import LIBRARY, Package, Packag
 from tests.core.hosts.lab import write_program
 
 UV = Path(sys.prefix, "bin", "uv")
-NEEDED = ("numpy", "cryptography", "cffi", "pycparser", "safetensors", "zstandard")
+NEEDED = ("msgspec", "numpy", "cryptography", "cffi", "pycparser", "safetensors", "zstandard")
 ELSEWHERE = {"sys_platform": "elsewhere"}
 
 needs_uv = pytest.mark.skipif(not UV.exists(), reason="uv isn't installed")

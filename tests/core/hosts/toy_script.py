@@ -10,7 +10,28 @@ import numpy as np
 from parts import data
 
 import gradientmail_core as gm
-from tests.simulator.node import ToyModel
+from gradientmail_core.tensors.schema import Schema, TensorSpec
+
+
+class ToyModel:
+    """Defined here, because a host has only the library and the project."""
+
+    schema = Schema.of(TensorSpec(f"block.{index}.weight", (16,), "vector") for index in range(8))
+    frozen_fingerprint = None
+
+    def __init__(self):
+        self.values = {name: np.zeros(16, np.float32) for name in self.schema.names}
+
+    def read(self, layout, out):
+        out[:] = np.concatenate([self.values[piece.name] for piece in layout.pieces])
+
+    def write(self, layout, values):
+        for piece in layout.pieces:
+            self.values[piece.name][:] = values[piece.offset : piece.offset + piece.elements]
+
+    def reset_optimizer(self):
+        pass
+
 
 if os.environ.get("FAILS"):
     raise FileNotFoundError("weights.bin")
