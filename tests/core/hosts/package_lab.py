@@ -77,7 +77,7 @@ class PackageLab:
         self.environment = Environment(self.host, self.host, options.get("python"), Tools())
         self._handler = EnvironmentCalls(self.environment, threading.Lock())
         settings = Settings([str(self.folder / "own/bin/python")], {}, MachineSettings(**options))
-        supplies = SimpleNamespace(packages=PackageSupply(settings, None), store=SimpleNamespace(is_bucket=False))
+        supplies = SimpleNamespace(packages=PackageSupply(settings, None), store=SimpleNamespace(extra=""))
         system = {"sys_platform": sys.platform, "platform_machine": machine or platform.machine()}
         lines = SimpleNamespace(say=self._say, show_progress=lambda text: None)
         installation = Installation(
