@@ -591,7 +591,7 @@ class Participant:
         return self._state.require_joined().patterns.shared_queue(units, load, name=name, block=block, ahead=ahead)
 
     def shared_passes(self, units: int, *, name: str = "data", block: int = 1) -> SharedPasses:
-        """Return such queues for one epoch after another. Nodes share them if they give the same arguments."""
+        """Return a shared queue of ``units`` for each epoch. Nodes share these if they give the same arguments."""
         self._hint.is_due = False
         return self._state.require_joined().patterns.shared_passes(units, name=f"{name}-{units}x{block}", block=block)
 
