@@ -91,7 +91,7 @@ class S3fsTransport:
         """Upload an object, in parallel parts if it is large."""
         view = memoryview(body).cast("B")
         if view.nbytes <= 2 * PART_BYTES:
-            await self._request("put_object", Bucket=self._bucket, Key=path, Body=io.BytesIO(view))
+            await self._request("put_object", Bucket=self._bucket, Key=path, Body=_ViewFile(view))
         else:
             await self._put_in_parts(path, view)
 
@@ -166,7 +166,7 @@ class S3fsTransport:
 
         async def upload_part(number: int, start: int) -> dict[str, object]:
             async with slots:
-                body = io.BytesIO(view[start : start + part_size])
+                body = _ViewFile(view[start : start + part_size])
                 response = await self._request("upload_part", **target, PartNumber=number, Body=body)
                 return {"PartNumber": number, "ETag": response["ETag"]}
 
@@ -177,6 +177,32 @@ class S3fsTransport:
         except BaseException:
             await asyncio.shield(_abort_upload(self._request, target))
             raise
+
+
+class _ViewFile(io.BytesIO):
+    """Reads a buffer in place. ``BytesIO`` would copy it first, which takes longer than sending it.
+
+    It is a ``BytesIO`` all the same, because aiohttp reads any other file in a thread, piece by piece.
+    """
+
+    def __init__(self, view: memoryview) -> None:
+        self._view = view
+        self._position = 0
+
+    def getbuffer(self) -> memoryview:
+        return self._view[:]
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        self._position = offset + (0, self._position, len(self._view))[whence]
+        return self._position
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        piece = self._view[self._position :][: None if size is None or size < 0 else size]
+        self._position += len(piece)
+        return bytes(piece)
 
 
 class _RenewingCredentials(AioCredentials):  # type: ignore[misc]  # the base is untyped
