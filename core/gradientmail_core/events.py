@@ -744,8 +744,9 @@ class TooManyNodes:
             text = f"a GAN, or another job of several losses, is safe on only {paying} of your {self.nodes} machines. "
         if self.prefers_speed:
             return text + "Your settings let all of them train, so the model may be worse than on one machine"
+        rest = "The other mostly rests, because it" if len(self.spare) == 1 else "The others mostly rest, because they"
         return text + (
-            f"The others mostly rest, because they could make the model worse. You can stop "
+            f"{rest} could make the model worse. You can stop "
             f"{join_names(self.spare, shown=16)}. To train on all at the cost of quality, set GRADIENTMAIL_PREFER=speed"
         )
 

@@ -12,6 +12,7 @@ from safetensors.torch import save_file
 
 from gradientmail_core.session.outputs.earlier_files import EarlierFiles
 from gradientmail_core.session.outputs.idle_start import IDLE_START
+from gradientmail_core.utils.launch_environment import PROJECT_COPY
 from tests.core.launcher.commands import finish, fork, launch
 
 END = 1_000_000
@@ -162,6 +163,14 @@ def restart(save, *values, saved_at=END):
     written = MODEL.read_bytes() if MODEL.exists() else None
     IDLE_START.end()
     return written
+
+
+@pytest.mark.parametrize(("copy", "count"), [(".", 1), ("another project", 2)])
+def test_host_keeps_earlier_files_only_outside_its_copy_of_the_project(copy, count, monkeypatch):
+    monkeypatch.setenv(PROJECT_COPY, os.path.abspath(copy))
+    MODEL.write_bytes(b"earlier")
+    restart(MODEL.write_bytes, b"new")
+    assert MODEL.read_bytes() == b"new" and len(read_files()) == count
 
 
 @pytest.mark.parametrize("saved_at", [END, time.time() + END], ids=["past", "future"])

@@ -104,6 +104,7 @@ class Reporter(Sink):
         self._leaves_early = False
         self._has_summed_up_job = False
         self._has_next_stage = False
+        self._is_for_one_node = False  # whether the user has heard that the job is too short to share
 
     def write(self, event: Event) -> None:
         """Print or log a line for the event, unless it is of no interest or was reported a short while ago."""
@@ -175,6 +176,8 @@ class Reporter(Sink):
                 self._partners.discard(event.node)
             case NodeInterrupted():
                 self._leaves_early = True
+            case TooManyNodes():
+                self._is_for_one_node = event.nodes - len(event.spare) == 1 and not event.prefers_speed
             case JobSummary():
                 self._has_summed_up_job = True
                 self._has_next_stage = event.has_next_stage
@@ -235,6 +238,8 @@ class Reporter(Sink):
                 return None
             case SessionSummary(trained_alone=True) if has_hosts() and not event.other_nodes:
                 return None  # the launcher has said why no host came
+            case SessionSummary(refusals=()) if self._has_summed_up_job and self._is_for_one_node:
+                return replace(event, steps=0).describe_after_job() or None  # it was meant to train alone
             case SessionSummary() if self._has_summed_up_job:
                 return event.describe_after_job() or None
             case FragmentAligned(participants=participants) if participants > 1 and self._has_company:

@@ -108,10 +108,11 @@ def test_lost_host_is_named_as_in_status_and_at_the_end(lab, user):
 
 
 def test_finished_job_is_fetched_with_resume_and_trained_again_without(lab, user):
-    lab.add("gpu")
+    host = lab.add("gpu")
     words = ["--on", "gpu", *PYTHON, "--min-nodes=2", *TRAIN]
     user.run(*words).finish()
     user.run("--resume", *words).finish()
+    assert not list(host.home.rglob("*.earlier"))
     assert user.read_result(file=".result.json.earlier")["samples"] and not user.read_result()["samples"]
 
     user.run(*words).finish()

@@ -12,7 +12,7 @@ from gradientmail_core.mailbox import directory_server
 from gradientmail_core.script_hosts.lead import LEAD_FILE
 from gradientmail_core.session.runtime.environment_variables import LAUNCHED
 from gradientmail_core.ssh.program import collect_sources
-from gradientmail_core.utils.launch_environment import ASSIGNED_MAILBOXES, RANDOM_STATES, REPORT
+from gradientmail_core.utils.launch_environment import ASSIGNED_MAILBOXES, PROJECT_COPY, RANDOM_STATES, REPORT
 from tests.test_layers import imported_roots
 
 SOURCES = collect_sources(AGENT) | collect_sources(directory_server.__name__)
@@ -31,4 +31,5 @@ def test_module_is_portable(module):
 def test_variables_have_the_names_that_sessions_read():
     assert (node.LAUNCHED, node.REPORT) == (LAUNCHED, REPORT)
     assert (agent.ASSIGNED_MAILBOXES, gradientmail_hooks.RANDOM_STATES) == (ASSIGNED_MAILBOXES, RANDOM_STATES)
+    assert agent.PROJECT_COPY == PROJECT_COPY
     assert agent.LEAD_FILE == LEAD_FILE

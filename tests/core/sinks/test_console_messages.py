@@ -29,6 +29,7 @@ from gradientmail_core.events import (
     SnapshotRefused,
     StepAgreed,
     StoreStalled,
+    TooManyNodes,
 )
 from gradientmail_core.sinks import Reporter, console_messages
 from gradientmail_core.utils.user_text import LAUNCHED
@@ -208,6 +209,13 @@ def test_only_a_join_that_lasts_is_reported(lines, monkeypatch, following):
     late = replace(JOINED, job_step=40)
     assert not lines(late, SessionEnded("a", 0, console_messages.ANOTHER_TRAINING), IDLE)
     assert lines(late, following)[0].startswith("GradientMail: Joined the run")
+
+
+@pytest.mark.parametrize(("refusals", "warns"), [((), False), (("outlier",), True)])
+def test_job_that_is_too_short_to_share_does_not_warn_that_it_was_not_shared(lines, refusals, warns):
+    lines(TooManyNodes(2, ("b",), 24, 5.0))
+    printed = lines(FINISHED, replace(IDLE, steps=9, other_nodes=("b",), refusals=refusals))
+    assert any("trained alone" in line for line in printed) == warns
 
 
 def test_lone_job_names_its_traffic_only_with_a_price(lines):

@@ -18,7 +18,7 @@ from typing import Any
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.hosts.agent.busy_gpus import choose_free_gpus
 from gradientmail_core.hosts.agent.files.file_calls import FileCalls
-from gradientmail_core.hosts.agent.files.mirror import Mirror
+from gradientmail_core.hosts.agent.files.mirror import FILES, Mirror
 from gradientmail_core.hosts.agent.gpus import VISIBLE, divide_by_gpu, list_gpus
 from gradientmail_core.hosts.agent.installing.compiling import warn_of_compiler
 from gradientmail_core.hosts.agent.installing.environment import Environment
@@ -33,6 +33,7 @@ LOG_BYTES = 1 << 16
 """Of more output between two polls, only the end is passed on, so that it can't crowd out the merges."""
 ASSIGNED_MAILBOXES = "_GRADIENTMAIL_MAILBOXES"
 """The variable that names the file in which a script looks up the URL for each mailbox that it names."""
+PROJECT_COPY = "_GRADIENTMAIL_PROJECT_COPY"
 LEAD_FILE = "lead.json"
 
 
@@ -194,6 +195,7 @@ class Agent:
                 self._variables[name] = str(self._private / name)
             variables = {**_inherit(self._variables), **self._variables, **self._environment.activate(paths)}
             variables[ASSIGNED_MAILBOXES] = str(self._private / "mailboxes.json")
+            variables[PROJECT_COPY] = str(self._root / FILES)
             self.do_assign_mailboxes({})
             if VISIBLE not in self._variables:  # otherwise the user has chosen
                 choice = choose_free_gpus(str(self._environment.python), variables, self._root)

@@ -378,7 +378,7 @@ class SessionJob:
             self.host.emit(NodeWaiting(f"the training is over; this machine has waited {seconds:.0f} s for {whose}"))
             return
         if self.share.is_held_back:
-            reason = "the merges can't carry more steps at this point of the job without harm to the model"
+            reason = "at this point of the job, one more machine could make the model worse"
             self.host.emit(NodeWaiting(f"this machine has rested for {seconds:.0f} s: {reason}"))
             return
         missing = self.share.job.steps - len(self.share.done)

@@ -23,6 +23,7 @@ from gradientmail_core.session.outputs.earlier_files import EARLIER, reserve_nam
 from gradientmail_core.session.outputs.file_watch import CACHES, LISTING, unwatch, watch
 from gradientmail_core.session.runtime.signals.program_end import call_at_exit
 from gradientmail_core.session.trainings.command_history import find_command_start
+from gradientmail_core.utils.launch_environment import PROJECT_COPY
 from gradientmail_core.utils.loaded_files import LOADED_FILES
 
 
@@ -42,7 +43,7 @@ class IdleStart:
         self._started_at = find_command_start()
         for name, (content, modified) in LOADED_FILES.stop().items():
             path = Path(name)
-            if self._is_earlier(modified) and CACHES.isdisjoint(path.parts):
+            if self._is_earlier(modified) and CACHES.isdisjoint(path.parts) and not _is_sent_copy(path):
                 with suppress(OSError):  # the script may have deleted the folder
                     kept = reserve_name(path, EARLIER)
                     kept.write_bytes(content)
@@ -79,7 +80,7 @@ class IdleStart:
         if action == LISTING:  # so that a copy or an upload of the folder doesn't have an unchanged file twice
             for inner in [inner for inner in self._kept if inner.parent == path]:
                 self._settle(inner, puts_back=False)
-        elif path not in self._kept:
+        elif path not in self._kept and not _is_sent_copy(path):
             for inner in [inner for inner in self._kept if path in inner.parents] if os.path.isdir(path) else []:
                 self._settle(inner, puts_back=True)
             statuses = map(os.stat, _list_files(path))
@@ -112,6 +113,12 @@ class IdleStart:
 
 IDLE_START: Final = IdleStart()
 """The process has one, because a script saves after its trainer and its session have ended."""
+
+
+def _is_sent_copy(path: Path) -> bool:
+    """Return whether ``path`` is in a host's copy of the project, whose earlier files the user's computer has too."""
+    copy = os.environ.get(PROJECT_COPY)
+    return copy is not None and path.resolve().is_relative_to(Path(copy).resolve())
 
 
 def _list_files(path: Path) -> list[Path]:
