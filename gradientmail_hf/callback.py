@@ -38,9 +38,10 @@ from gradientmail_core.plugin import (
     reject_misplaced_settings,
 )
 from gradientmail_core.plugin.torch import StartHooks, ask_leader, make_clock, new_node_name, resume_node_name
-from gradientmail_hf import console, internals
+from gradientmail_hf import internals
 from gradientmail_hf.completions import warn_if_base_drifts
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
+from gradientmail_hf.run_metrics import shorten_output
 from gradientmail_hf.script_hooks import find_start_hooks
 from gradientmail_hf.separate_steps import SeparateSteps
 from gradientmail_hf.split_work import TrainerJob
@@ -113,7 +114,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         """
         check_trainer(trainer)
         internals.insert_callback(trainer, self)
-        console.shorten_output(trainer)
+        shorten_output(trainer)
         self._run.trainer = trainer
         if trainer not in self._patched_trainers:
             self.follow_stored_run(partial(ask_leader, trainer.args.world_size))

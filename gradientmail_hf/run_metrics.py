@@ -1,12 +1,14 @@
-"""Adds the run's metrics to a ``Trainer``'s logs and progress bar."""
+"""Adds the run's metrics to a ``Trainer``'s logs and progress bar, and keeps them out of the lines that it prints."""
 
-from collections.abc import MutableMapping
+import logging
+from collections.abc import Callable, MutableMapping
+from dataclasses import dataclass
 from typing import Any
 
-from transformers import Trainer, TrainerState
+from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerState
 
 from gradientmail_core import Session
-from gradientmail_core.plugin import METRIC_PREFIX, PROGRESS_BAR_METRICS, Training
+from gradientmail_core.plugin import METRIC_PREFIX, PROGRESS_BAR_METRICS, Training, print_records_as_messages
 
 
 class RunMetrics:
@@ -56,3 +58,34 @@ class RunMetrics:
         if self._training.node is not None:
             self._latest = self._training.node.metrics()
         return self._latest
+
+
+# The plugin's messages go through this child of the logger of transformers.
+print_records_as_messages(logging.getLogger("transformers.gradientmail"))
+
+
+@dataclass(frozen=True)
+class ShortOutput:
+    """Wraps a method that prints logs, and hides the run's metrics from it during the call."""
+
+    original: Callable[..., object]
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        # Printers may change the logs for later callbacks, so they mustn't get a copy.
+        logs = next((argument for argument in (*args, *kwargs.values()) if isinstance(argument, MutableMapping)), {})
+        hidden = {name: logs.pop(name) for name in list(logs) if str(name).startswith(METRIC_PREFIX)}
+        try:
+            return self.original(*args, **kwargs)
+        finally:
+            logs.update(hidden)
+
+
+def shorten_output(trainer: Trainer) -> None:
+    """Hide the run's metrics from the trainer's console output. Calling it again has no effect."""
+    callbacks = trainer.callback_handler.callbacks
+    printers = [
+        (callback, "on_log") for callback in callbacks if isinstance(callback, PrinterCallback | ProgressCallback)
+    ]
+    for owner, name in (*printers, (trainer, "log_metrics")):
+        if not isinstance(original := getattr(owner, name), ShortOutput):
+            setattr(owner, name, ShortOutput(original))

@@ -10,8 +10,7 @@ from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.node.aggregator.commit_builder import make_outer_layout
 from gradientmail_core.node.ledger.latest_commit import LatestCommit
 from gradientmail_core.node.rounds.commit_reader import VersionSource, load_parameters
-from gradientmail_core.node.rounds.fragment_state import FragmentState
-from gradientmail_core.node.rounds.outer_state import OuterState
+from gradientmail_core.node.rounds.fragment_state import FragmentState, OuterState
 from gradientmail_core.protocol.committed_payloads import get_section
 from gradientmail_core.protocol.records import RoundRecord, Section, digest
 from gradientmail_core.protocol.strict_json import Rejected

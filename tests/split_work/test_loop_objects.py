@@ -9,7 +9,7 @@ import torch
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.job.object_store import ObjectStore
+from gradientmail_core.job.script_weights import ObjectStore
 from tests.core.launcher.commands import finish, fork
 from tests.split_work.test_loop_lines import Machine
 from tests.split_work.test_other_steps import run_pair

@@ -38,8 +38,7 @@ from gradientmail_core.hosts.installing.absent_packages import (
     judge_error,
 )
 from gradientmail_core.hosts.installing.local_packages import describe_installed
-from gradientmail_core.hosts.installing.package_edits import LARGEST_HASHED, Edits, is_compiled
-from gradientmail_core.hosts.installing.package_overlay import PackageOverlay
+from gradientmail_core.hosts.installing.package_edits import LARGEST_HASHED, Edits, PackageOverlay, is_compiled
 from gradientmail_core.hosts.installing.packages import LIBRARY, MLX, TORCH, Package, is_same_version
 from gradientmail_core.hosts.supplies import Recipient, Supplies
 from gradientmail_core.hosts.terminal.lines import Lines

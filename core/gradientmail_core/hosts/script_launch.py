@@ -5,12 +5,14 @@ It reads the request of ``script_hosts/host_starter.py`` from a folder that both
 
 import json
 import os
+import re
 import shlex
 import signal
 import sys
 from collections.abc import Callable
+from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.hosts.launch import prepare_launch
@@ -20,14 +22,41 @@ from gradientmail_core.hosts.options.settings import Settings, make_own_folder
 from gradientmail_core.hosts.script_machine import ScriptMachine
 from gradientmail_core.hosts.store import find_directory
 from gradientmail_core.hosts.terminal import lines
-from gradientmail_core.hosts.terminal.script_hints import add_script_hints
 from gradientmail_core.mailbox.urls import find_scheme
 from gradientmail_core.script_hosts.host_starter import STARTED
+from gradientmail_core.script_hosts.hosts import Hosts
 from gradientmail_core.script_hosts.launcher_folder import LauncherFolder
 from gradientmail_core.script_hosts.script_start import ScriptStart
 from gradientmail_core.session.trainings.start import read_start
 from gradientmail_core.utils.hidden_secrets import hide_secrets
 from gradientmail_core.utils.launch_environment import DEFAULT_MAILBOX
+
+_OPTIONS: Final = {f"--{field.name.replace('_', '-')}": field.name for field in fields(Hosts)} | {
+    "--no-each-gpu": "each_gpu"
+}
+_FLAG: Final = re.compile(r"(?<![\w-])--[a-z-]+")
+
+
+def add_script_hints(text: str, command: str, about: str = "") -> str:
+    """Return a message with hints for a user of ``on=``: the ``Hosts`` arguments for the flags that it names.
+
+    If the message names ``--on``, the ``command`` is appended too.
+
+    Args:
+        text: The message.
+        command: The command that adds a host from a second terminal; empty if nothing is running.
+        about: Text in front of the message, whose flags count too.
+    """
+    if "gradientmail clean " in text:  # its flags have no counterpart in a script
+        return text
+    flags = list(dict.fromkeys(_FLAG.findall(f"{about} {text}")))
+    host_flags = [flag for flag in flags if flag in _OPTIONS and flag != "--when-done"]  # no remedy asks for that
+    if host_flags:
+        arguments = ", ".join(f"{_OPTIONS[flag]}=..." for flag in host_flags)
+        text += f" (In your script, that is on=Hosts(NAMES, {arguments}).)"
+    if "--on" in flags and command:
+        text += f" In the same folder and environment, the command is: {command}"
+    return text
 
 
 def main() -> None:

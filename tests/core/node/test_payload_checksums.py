@@ -11,7 +11,7 @@ import pytest
 from gradientmail_core.node.aggregator.commit_builder import AggregationResult, write_sections
 from gradientmail_core.node.aggregator.rejected_updates import check_snapshot
 from gradientmail_core.node.ledger.collected_snapshots import AcceptedSnapshot
-from gradientmail_core.node.rounds.outer_state import OuterState
+from gradientmail_core.node.rounds.fragment_state import OuterState
 from gradientmail_core.protocol.committed_payloads import get_section
 from gradientmail_core.protocol.records import Conventions
 from gradientmail_core.protocol.strict_json import Rejected

@@ -37,9 +37,8 @@ from gradientmail_core.node.ledger.collected_snapshots import CollectedSnapshots
 from gradientmail_core.node.ledger.job_ledger import read_merged_steps
 from gradientmail_core.node.rounds.early_uploads import PublishPrompter
 from gradientmail_core.node.rounds.estimates import estimate_newest_step, median_step_seconds, update_estimates
-from gradientmail_core.node.rounds.fragment_state import FragmentState
+from gradientmail_core.node.rounds.fragment_state import FragmentState, OuterState
 from gradientmail_core.node.rounds.merge_cost import Pace
-from gradientmail_core.node.rounds.outer_state import OuterState
 from gradientmail_core.node.rounds.round_polling import PollSchedule
 from gradientmail_core.protocol.commit_log import CommittedRound, commit_round, read_round
 from gradientmail_core.protocol.committed_payloads import get_section, store_participants

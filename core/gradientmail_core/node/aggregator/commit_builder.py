@@ -38,7 +38,7 @@ from gradientmail_core.node.ledger.job_measures import plan_step, update_measure
 from gradientmail_core.node.ledger.latest_commit import LatestCommit
 from gradientmail_core.node.rounds.commit_reader import apply_change, digest_result
 from gradientmail_core.node.rounds.estimates import measure_speeds
-from gradientmail_core.node.rounds.outer_state import OuterState
+from gradientmail_core.node.rounds.fragment_state import OuterState
 from gradientmail_core.node.rounds.snapshots import uses_checksums
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.records import (

@@ -19,13 +19,28 @@ from gradientmail_core.node.ledger.job_ledger import read_merged_steps
 from gradientmail_core.node.ledger.latest_commit import LatestCommit
 from gradientmail_core.node.rounds.commit_reader import VersionSource
 from gradientmail_core.node.rounds.merge_queue import MergeQueue
-from gradientmail_core.node.rounds.outer_state import OuterState
 from gradientmail_core.node.rounds.snapshots import EncodedSnapshot
 from gradientmail_core.node.rounds.straggler_grace import compute_grace, compute_job_grace
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
 from gradientmail_core.protocol.slow_link import MIN_BYTES
+from gradientmail_core.tensors.error_feedback import Residual
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.utils.polling import FREE, JOB_SHARE, PAUSED, Polling, choose_cpu_polling, choose_paid_polling
+
+
+@dataclass(frozen=True, slots=True)
+class OuterState:
+    """The outer optimizer's state for one fragment, and the rounding error of its committed parameters.
+
+    Attributes:
+        arrays: The optimizer's state, such as its momentum. Each array has the fragment's size.
+        residual: The rounding error, if commits store it.
+        remainder: The rounding error with ``commit_codec="auto"``, which only this node has.
+    """
+
+    arrays: tuple[FlatArray, ...]
+    residual: FlatArray | None = None
+    remainder: Residual = field(default_factory=Residual, compare=False)
 
 
 @dataclass(slots=True)

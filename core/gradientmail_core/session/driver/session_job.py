@@ -11,8 +11,8 @@ from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.job_log import JobLog
 from gradientmail_core.job.newcomers import Newcomers
-from gradientmail_core.job.object_store import ObjectStore
 from gradientmail_core.job.position import Interval
+from gradientmail_core.job.script_weights import ObjectStore
 from gradientmail_core.job.shard_log import ShardLog
 from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS

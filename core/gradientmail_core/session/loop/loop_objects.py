@@ -17,7 +17,7 @@ from gradientmail_core.adapters.data.batch_source import Ranks
 from gradientmail_core.adapters.objects.packed_state import Packed
 from gradientmail_core.adapters.objects.script_object import ScriptObject
 from gradientmail_core.events import logger
-from gradientmail_core.job.object_store import NAME, ObjectStore, name_state
+from gradientmail_core.job.script_weights import NAME, ObjectStore, name_state
 from gradientmail_core.migrate.older_states import upgrade_object
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.strict_json import Rejected

@@ -21,7 +21,7 @@ from gradientmail_core.node.aggregator.commit_builder import (
 from gradientmail_core.node.aggregator.rejected_updates import check_snapshot
 from gradientmail_core.node.ledger.collected_snapshots import AcceptedSnapshot, CollectedSnapshots
 from gradientmail_core.node.ledger.latest_commit import LatestCommit
-from gradientmail_core.node.rounds.outer_state import OuterState
+from gradientmail_core.node.rounds.fragment_state import OuterState
 from gradientmail_core.protocol.committed_payloads import get_section
 from gradientmail_core.protocol.records import Estimates, Refusal, RoundRecord, SnapshotRecord, parse_round
 from gradientmail_core.protocol.strict_json import MAX_COUNT, Rejected

@@ -27,7 +27,7 @@ from gradientmail_core.node.rounds.commit_reader import (
     load_latest_commits,
     load_parameters,
 )
-from gradientmail_core.node.rounds.outer_state import OuterState
+from gradientmail_core.node.rounds.fragment_state import OuterState
 from gradientmail_core.node.syncer.old_version_cleanup import GarbageCollector
 from gradientmail_core.protocol.commit_log import commit_round
 from gradientmail_core.protocol.committed_payloads import encode_section
