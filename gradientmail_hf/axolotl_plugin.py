@@ -1,7 +1,7 @@
 """The plugin that Axolotl loads through an entry point. It does nothing unless the config has the key ``gradientmail``.
 
     gradientmail:
-      on: gpu-2
+      "on": gpu-2
 
 The key holds arguments of :class:`GradientMailCallback`, or just a mailbox's URL.
 """

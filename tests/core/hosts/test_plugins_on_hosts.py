@@ -50,7 +50,7 @@ trainer:
     class_path: gradientmail_lightning.GradientMailStrategy
     init_args:
       min_nodes: 2
-      on:
+      "on":
         names: gpu-2
         python: {sys.prefix}
 """
