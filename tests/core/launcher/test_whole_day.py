@@ -19,6 +19,8 @@ from tests.tiny_pretrained import save_tiny_model
 SCRIPT = Path(__file__).with_name("day_script.py")
 ROWS = {"SFT": 80, "DPO": 240}
 SHELL = "; ".join(f'$START "$0" {method} {rows}' for method, rows in ROWS.items())
+TRIAL_PASSES = 4
+"""One on the owner or the replacement each, and one in each of the two processes."""
 TODAY, TOMORROW = "AAA+12", "BBB-12"
 TWO_PROCESSES = "torchrun --nproc-per-node=2 --master-addr=127.0.0.1 --master-port=29631"
 
@@ -87,5 +89,7 @@ def test_sft_and_dpo_from_a_checkpoint_with_unequal_machines_a_replacement_and_n
     assert read("double", "SFT.txt") and not read("replacement", "SFT.txt")
     for method, rows in ROWS.items():
         counts = Counter(number for name in ("owner", *machines) for number in read(name, f"{method}.txt").split())
-        assert counts == dict.fromkeys(map(str, range(rows)), 1)
+        # The script also notes the samples of each machine's trial step. With batches of one, that is the first row.
+        assert 1 <= counts.pop("0") <= 1 + TRIAL_PASSES
+        assert counts == dict.fromkeys(map(str, range(1, rows)), 1)
         assert len({(tmp_path / name / method / "model.safetensors").read_bytes() for name in machines}) == 1

@@ -7,8 +7,9 @@ Special cases (Models):
 * There is no trial step for streams, hand-written and Accelerate loops, mlx-lm, trainers that generate, Lightning's
   manual optimization or several loaders, sharded models, ``DataParallel``, or machines that resume from different
   checkpoints. These join on the other comparisons.
-* In the trial step, your code runs once more, or a few times in 16 bits. Its attributes, buffers and random numbers
-  are restored afterwards, and it prints and logs nothing through its trainer. Files that it writes stay.
+* In the trial step, your code runs once more, or a few times in 16 bits or if the results differ. Its attributes,
+  buffers and random numbers are restored afterwards, and it prints and logs nothing through its trainer. Files that it
+  writes stay.
 """
 
 from dataclasses import asdict
@@ -20,6 +21,8 @@ from gradientmail_core.utils.arithmetic import ceil_div
 
 SAMPLES: Final = 4
 """The batch of a trial step. It is the smallest in whose halves samples can still affect each other."""
+MOST_PASSES: Final = 12
+"""The passes that measure the spread of a step with unseeded draws. With one, a sound machine is often refused."""
 
 
 class StepTrial(Protocol):
@@ -96,9 +99,17 @@ class StepProof:
 
         # The step may amplify rounding, or draw random numbers that no seed fixes.
         piece = self._choose_piece(samples)
-        if (nudged := self._run(samples, piece, nudge=own.precision)) is None:
-            return None
-        gap = measure_gap(add_noise(own, nudged), other)
+        previous = None
+        gaps = []
+        for _ in range(MOST_PASSES):
+            if (nudged := self._run(samples, piece, nudge=own.precision)) is None:
+                return None
+            gaps.append(measure_gap(add_noise(own, nudged), other))
+            repeats_itself = previous is not None and not measure_gap(previous, nudged).is_real
+            if repeats_itself or not gaps[-1].is_real:
+                break
+            previous = nudged
+        gap = min(gaps, key=lambda gap: gap.size / gap.tolerance)
 
         # One seed gives other numbers on another device, in another precision, or in other pieces.
         if gap.is_real and (own.device, own.precision, own.pieces) != (other.device, other.precision, other.pieces):

@@ -117,6 +117,17 @@ def hook(name, line):
     """
 
 
+OWN_DRAW = "own = numpy.random.default_rng().normal()"
+REFUSED = make("hf", "y = y + own", setup=OWN_DRAW)
+FOR_ONE_MACHINE = {
+    "teacher updated in the step": make(
+        "lightning",
+        "[old.lerp_(new.data, 0.1) for old, new in zip(teacher.parameters(), net.parameters())]",
+        f"{ERROR} + (net(x) - teacher(x)).square().mean()",
+        "teacher = copy.deepcopy(net).requires_grad_(False)",
+    ),
+    "flag set at one step": make("hf", "memory.extend([1] * (step in [5])); y = y + len(memory)"),
+}
 WRONG = {
     "counter in compute_loss, hidden by clipping": make("hf", loss=f"(100 + next(calls)) * {ERROR}"),
     "memory bank": make("lightning", "memory.append(x)", f"{ERROR} + net(torch.cat(memory[-3:])).square().mean()"),
@@ -126,19 +137,12 @@ WRONG = {
     "second loader read with next": make(
         "lightning", "x, y = next(other).values()", setup="other = itertools.cycle(DataLoader(rows, 4))"
     ),
-    "teacher updated in the step": make(
-        "lightning",
-        "[old.lerp_(new.data, 0.1) for old, new in zip(teacher.parameters(), net.parameters())]",
-        f"{ERROR} + (net(x) - teacher(x)).square().mean()",
-        "teacher = copy.deepcopy(net).requires_grad_(False)",
-    ),
     "running baseline": make("accelerate", "memory.append(y.mean()); y = y - sum(memory) / len(memory)"),
     "mixup with the last batch": make("loop", "memory.append(x); x = (x + memory[-2:][0]) / 2"),
     "noise from one seeded generator": make(
         "accelerate", "x = x + torch.randn(4, generator=own)", setup="own = torch.Generator().manual_seed(0)"
     ),
     "scale from the first batch": make("hf", "memory.append(y.std()); y = y / memory[0]"),
-    "flag set at one step": make("hf", "memory.extend([1] * (step in [5])); y = y + len(memory)"),
     "counter in a buffer": make(
         "hf", "y = y * net.seen.add_(1) / 40", setup="net.register_buffer('seen', torch.tensor(0))"
     ),
@@ -155,7 +159,7 @@ WRONG = {
         "lightning", setup=hook("on_after_backward", "net[0].weight.grad.mul_(next(calls) < 20)")
     ),
     "state that begins late": make("hf", "y = y * (0.9 ** next(calls) if step > 18 else 1)"),
-    "targets that each machine draws": make("hf", "y = y + own", setup="own = numpy.random.default_rng().normal()"),
+    "targets that each machine draws": make("loop", "y = y + own", setup=OWN_DRAW),
     "counter in the collator of a divided stream": make(
         "loop",
         setup="""

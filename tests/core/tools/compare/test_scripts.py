@@ -6,7 +6,7 @@ from gradientmail_core.errors import GradientMailError
 from gradientmail_core.tools.compare.checks import judge
 from gradientmail_core.tools.compare.comparison import compare
 from gradientmail_core.tools.compare.fleet import ENDS_AT_ONCE, TURNS, run_shared, run_stock
-from tests.core.tools.compare.scripts import SOUND, UNJUDGED, WRONG
+from tests.core.tools.compare.scripts import FOR_ONE_MACHINE, REFUSED, SOUND, UNJUDGED, WRONG
 from tests.generated.examples import fork_command
 from tests.generated.script import Script
 
@@ -32,6 +32,18 @@ def find_faults(script, folder, takes_turns=False):
 @each(WRONG)
 def test_wrong_script_is_found(name, tmp_path):
     assert {row.name for row in find_faults(WRONG[name], tmp_path)} & {"gradients", "samples", "learning rate"}
+
+
+@each(FOR_ONE_MACHINE)
+def test_script_that_cannot_be_shared_stays_on_one_machine(name, tmp_path):
+    with pytest.raises(GradientMailError, match="Only one machine would train"):
+        find_faults(FOR_ONE_MACHINE[name], tmp_path)
+
+
+@pytest.mark.soak
+def test_machine_with_other_targets_is_refused(tmp_path):
+    [row] = find_faults(REFUSED, tmp_path)
+    assert row.name == "exit codes" and "computes another step" in row.remedy
 
 
 @each(SOUND)
