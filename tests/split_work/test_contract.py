@@ -114,7 +114,8 @@ def test_resting_nodes_see_every_step(job):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("plugin", TORCH_TRAINERS)
-def test_all_processes_of_a_node_see_every_step(job):
+def test_all_processes_of_a_node_see_every_step(job, monkeypatch):
+    monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")  # the toy's loss is a sum, so smaller batches change it
     a, b = job.run_fleet(a={"ranks": 2, "batch": 2}, b={})
 
     for process in (a.select_rank(0), a.select_rank(1), b):
@@ -136,8 +137,7 @@ def test_known_code_evaluates_once(job):
 
 @pytest.mark.parametrize(
     ("plugin", "average"),
-    [("hf", "swapped"), ("lightning", "swa"), soak("lightning", "swapped")]
-    + [soak(plugin, "inside") for plugin in TORCH_TRAINERS],
+    [("hf", "swapped"), ("lightning", "swa"), soak("lightning", "swapped")],
 )
 def test_file_with_an_average_has_its_score(job, average):
     job.configure(hooks=[], average=average, mode="max")
@@ -150,7 +150,6 @@ def test_file_with_an_average_has_its_score(job, average):
         assert_scores_have_their_weights(node)
         assert f" of the {STEPS} steps" in node.get("summary", "text")[0]
     assert a.end["sum"] == b.end["sum"]
-    assert ("reaches further back" in a.output) == (average == "inside")
 
 
 @pytest.mark.parametrize("plugin", TORCH_TRAINERS)

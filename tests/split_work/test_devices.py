@@ -60,7 +60,9 @@ def find_validations(*nodes):
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("plugin", "options", "first", "second"), CASES.values(), ids=CASES)
-def test_replacement_has_the_stock_samples_rates_and_validations(job, options, first, second):
+def test_replacement_has_the_stock_samples_rates_and_validations(job, options, first, second, monkeypatch):
+    if options.get("accumulate") == 1:
+        monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")  # the toy's loss is a sum, so smaller batches change it
     job.configure(**options)
     stock = job.run("stock", has_run=False, **first)
     a = job.run("a", leaves_at=3, **first)

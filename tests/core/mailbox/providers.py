@@ -96,6 +96,8 @@ class Bucket:
 
     def _refuse(self, request: Request) -> Reply | None:
         profile = self.profile
+        if "authorization" not in request.headers:  # the bucket is private
+            return Reply(403, "AccessDenied")
         if profile.region and f"/{profile.region}/s3/" not in request.headers["authorization"]:
             error = f"<Error><Code>AuthorizationHeaderMalformed</Code><Region>{profile.region}</Region></Error>"
             return Reply(400, body=error.encode(), headers={"x-amz-bucket-region": profile.region})
