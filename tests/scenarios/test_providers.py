@@ -41,6 +41,7 @@ def start(monkeypatch, tmp_path) -> Iterator:
             profile = replace(PROFILES[name], key_seconds=PROFILES[name].key_seconds / speed)
             endpoint = stack.enter_context(scripted(Bucket(profile)))
             if name == "google":
+                monkeypatch.setenv("GRADIENTMAIL_ALLOW_PUBLIC", "1")  # that check would leave the stand-in
                 monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT", str(write_google_account(tmp_path / "key", endpoint.url)))
                 return f"gs://{BUCKET}/run"
             return f"s3://{BUCKET}/run?endpoint_url={endpoint.url}{profile.namespace}"

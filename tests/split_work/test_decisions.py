@@ -199,7 +199,8 @@ def test_explicit_mode_evaluates_on_each_node(job):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("plugin", TORCH)
-def test_all_processes_of_a_node_decide_alike(job):
+def test_all_processes_of_a_node_decide_alike(job, monkeypatch):
+    monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")  # the toy's loss is a sum, so smaller batches change it
     job.configure(patience=2, epochs=24)
     a, b = job.run_fleet(a={"ranks": 2, "batch": 2}, b={"evaluation_seconds": 1.0})
 

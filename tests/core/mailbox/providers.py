@@ -30,6 +30,7 @@ class Profile:
         counts_refusals: Whether a write whose condition fails uses up that time.
         faults: Temporary errors, which some writes get in turn.
         page_size: Most keys in a page of a listing.
+        needs_keys: False if the client sends no token, as for Google's stand-in.
         has_conditions: False if conditional writes get a 501.
         takes_checksums: False if writes with optional checksums are refused.
         redirects_reads: Whether clients other than AWS's own are sent to another address for an object.
@@ -42,6 +43,7 @@ class Profile:
     counts_refusals: bool = False
     faults: tuple[Reply, ...] = ()
     page_size: int = 1000
+    needs_keys: bool = True
     has_conditions: bool = True
     takes_checksums: bool = True
     redirects_reads: bool = False
@@ -68,7 +70,9 @@ PROFILES = {
     "hugging-face": Profile(region="us-east-1", namespace="/me", takes_checksums=False, redirects_reads=True),
     "backblaze": Profile(has_conditions=False, takes_checksums=False, faults=(Reply(503, "ServiceUnavailable"),)),
     "caching-gateway": Profile(miss_seconds=30.0),
-    "google": Profile(key_seconds=1.0, faults=(Reply(408, "RequestTimeout"), Reply(503, "ServiceUnavailable"))),
+    "google": Profile(
+        needs_keys=False, key_seconds=1.0, faults=(Reply(408, "RequestTimeout"), Reply(503, "ServiceUnavailable"))
+    ),
 }
 
 
@@ -96,7 +100,7 @@ class Bucket:
 
     def _refuse(self, request: Request) -> Reply | None:
         profile = self.profile
-        if "authorization" not in request.headers:  # the bucket is private
+        if profile.needs_keys and "authorization" not in request.headers:
             return Reply(403, "AccessDenied")
         if profile.region and f"/{profile.region}/s3/" not in request.headers["authorization"]:
             error = f"<Error><Code>AuthorizationHeaderMalformed</Code><Region>{profile.region}</Region></Error>"
