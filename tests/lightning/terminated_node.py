@@ -10,13 +10,14 @@ import sys
 
 from lightning.fabric.strategies.launchers.subprocess_script import _ChildProcessObserver
 
-from gradientmail_core import DiLoCo, Session
+from gradientmail_core import DiLoCo
 from gradientmail_core.mailbox import DirectoryMailbox
+from gradientmail_core.session.participant import Participant
 from tests.lightning.nodes import batches, namespace
 
 
 def main(mailbox, moment):
-    pl, stock_step, stock_put = namespace("lightning.pytorch"), Session.step, DirectoryMailbox.put
+    pl, stock_step, stock_put = namespace("lightning.pytorch"), Participant.step, DirectoryMailbox.put
     _ChildProcessObserver.__init__.__defaults__ = (0.1,)  # seconds between two looks at the other process
 
     async def put_slowly(self, key, body):
@@ -33,7 +34,7 @@ def main(mailbox, moment):
             signal.raise_signal(signal.SIGTERM)
         return stock_step(self, samples)
 
-    Session.step, DirectoryMailbox.put = step, put_slowly
+    Participant.step, DirectoryMailbox.put = step, put_slowly
     module = pl.Module(training_step=training_step)
     strategy = pl.gm.GradientMailDDPStrategy(
         mailbox, DiLoCo(sync_every=100, fragments=1), process_group_backend="gloo", split_work=False
