@@ -172,7 +172,7 @@ def test_damaged_checkpoint_is_reported_once(lightning, tmp_path, has_older):
     folder = folder.rename(folder.with_name("1".zfill(10) + folder.name[10:]))
     if has_older:
         copytree(folder, folder.with_name("0" * 10 + folder.name[10:]))
-    part = folder / "0000"
+    part = folder / "000000"
     part.write_bytes(part.read_bytes()[:-1])
     events: list[Any] = []
     train(lightning, tmp_path, lightning.Module(), trainer={"max_epochs": 2}, callbacks=[events.append])

@@ -166,6 +166,16 @@ def list_run(**options):
                 yield from _list_content(key, path.read_bytes())
 
 
+def _list_checkpoint_before_format_13():
+    """The record comes from a stored run, because no code writes it any more. The state's fields are today's."""
+    for line in list_run(has_checkpoint=True):
+        if "/record." not in line:
+            yield line.replace("TAG/000000", "TAG/0000")
+    with tempfile.TemporaryDirectory() as folder:
+        path = next(unpack("985eea5", "checkpoint", Path(folder)).glob("checkpoints/a/*/record"))
+        yield from list_fields("checkpoints/a/0000000000-TAG/record", json.loads(path.read_bytes()))
+
+
 def _list_content(key, body):
     if key == keys.MANIFEST:
         yield from (f"{key}.{name}" for name in json.loads(body))
@@ -187,7 +197,7 @@ def write_format_1():
     yield from (*list_records(), *list_keys(), *list_payloads(), *list_protection())
     yield from (
         *list_run(),
-        *list_run(has_checkpoint=True),
+        *_list_checkpoint_before_format_13(),
         *_list_content(keys.MANIFEST, _encode_before_format_4(MANIFEST, 1)),
     )
 
@@ -343,6 +353,7 @@ def write_format_13():
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
     yield from list_fields("manifest.json.conventions", json.loads(canonical_json(records.Conventions())))
     yield f"key {training_records.STOPPED}"
+    yield from (line for line in list_run(has_checkpoint=True) if "checkpoints/" in line)
     yield from (line for line in (*write_format_5(), *write_format_6()) if line.endswith(SINCE_FORMAT_13))
     command = training_records.Command(paths={"OPTION": training_records.Content()})
     identity = training_records.Identity(evidence=training_records.Evidence(command, data=training_records.Data()))

@@ -7,5 +7,6 @@ other nodes.
   fits.
 * Liveness: ``presence.py`` writes heartbeats, ``membership.py`` interprets them, and ``pulse.py`` notices crashes
   early.
-* Restarts: ``remote_checkpoint_storage.py`` and ``optimizer_handover.py`` keep a node's state in the mailbox.
+* Restarts: ``remote_checkpoint_storage.py`` and ``optimizer_handover.py`` keep a node's state in the mailbox, both as
+  ``state_parts.py`` stores it.
 """

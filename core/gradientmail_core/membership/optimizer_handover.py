@@ -14,23 +14,28 @@ optimizer consists of averages over many steps.
 """
 
 import asyncio
+import itertools
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Protocol, runtime_checkable
-
-from msgspec import Meta
+from functools import partial
+from typing import Protocol, runtime_checkable
 
 from gradientmail_core.events import HandoverSkipped
-from gradientmail_core.membership.remote_checkpoint_storage import MAX_BYTES, MAX_PARTS, PART_BYTES
 from gradientmail_core.membership.run import Host
-from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.membership.state_parts import (
+    PART_BYTES,
+    Part,
+    group_by_size,
+    load_state,
+    upload_part,
+    write_record,
+)
+from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.parallel_transfers import PARALLEL_TRANSFERS
-from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES, digest
-from gradientmail_core.protocol.saved_state import Array, SavedState, StateReader, decode_state, encode_state
-from gradientmail_core.protocol.strict_json import Count, Rejected, Sha256, canonical_json, decode
-from gradientmail_core.utils.clock import read_device
+from gradientmail_core.protocol.saved_state import SavedState, StateReader, decode_state
+from gradientmail_core.protocol.strict_json import Rejected, canonical_json
 
 HANDOVERS = "handovers/"
 RECORD = "step-"
@@ -67,15 +72,6 @@ class OptimizerAccess(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class StoredPart:
-    """An uploaded part of an optimizer's state: the number in its key, its size in bytes, and its SHA-256."""
-
-    number: int
-    size: int
-    digest: str
-
-
-@dataclass(frozen=True, slots=True)
 class Handover:
     """The state that a preempted node has left in the mailbox for its replacement.
 
@@ -90,25 +86,6 @@ class Handover:
     step: int
     optimizer: SavedState | None
     position: Mapping[str, object] = field(default_factory=dict)
-
-
-def group_parameters(sizes: Mapping[str, int], max_bytes: int) -> tuple[tuple[str, ...], ...]:
-    """Divide parameter names into groups of at most ``max_bytes``. A larger parameter is a group of its own.
-
-    Small parameters come first, so that an interrupted upload has saved as many as possible.
-
-    Args:
-        sizes: The bytes of each parameter's optimizer state.
-    """
-    groups: list[list[str]] = []
-    group_bytes = max_bytes
-    for name in sorted(sizes, key=lambda name: (sizes[name], name)):
-        if group_bytes + sizes[name] > max_bytes:
-            groups.append([])
-            group_bytes = 0
-        groups[-1].append(name)
-        group_bytes += sizes[name]
-    return tuple(tuple(group) for group in groups)
 
 
 class HandoverWriter:
@@ -129,8 +106,8 @@ class HandoverWriter:
         self._optimizer = optimizer
         self._part_bytes = part_bytes
         self._folder = f"{HANDOVERS}{host.node}-{host.incarnation}/"
-        self._parts: dict[tuple[str, ...], StoredPart] = {}
-        self._next_number = 0
+        self._parts: dict[tuple[str, ...], Part] = {}
+        self._numbers = itertools.count()
         self._record: tuple[str, Mapping[str, object]] = "", {}
 
     def estimate_seconds(self) -> float:
@@ -153,12 +130,12 @@ class HandoverWriter:
             if self.estimate_seconds() < seconds / 2:
                 await clock.sleep(FIRST_REFRESH_SECONDS)
                 continue
-            group = self._sort_oldest_first(group_parameters(sizes, self._part_bytes))[0]
+            group = self._sort_oldest_first(group_by_size(sizes, self._part_bytes))[0]
             outdated = self._parts.get(group)
             started_at = clock.now()
             await self._upload(group)
             if outdated is not None:
-                await self._host.mailbox.delete(self._make_key(outdated))
+                await self._host.mailbox.delete(outdated.key(self._folder))
             share = sum(sizes[name] for name in group) / sum(sizes.values())
             pause = max((clock.now() - started_at) / MAX_REFRESH_SHARE, REFRESH_CYCLE_SECONDS * share)
             await clock.sleep(pause)
@@ -175,7 +152,7 @@ class HandoverWriter:
 
     async def save_optimizer(self) -> None:
         """Upload the optimizer's whole state, after :meth:`begin`. If this is cancelled, the arrived parts count."""
-        groups = self._sort_oldest_first(group_parameters(self._read_sizes(), self._part_bytes))
+        groups = self._sort_oldest_first(group_by_size(self._read_sizes(), self._part_bytes))
         self._parts = {group: part for group, part in self._parts.items() if group in groups}
         waiting = list(reversed(groups))
 
@@ -200,30 +177,20 @@ class HandoverWriter:
     async def _upload(self, group: tuple[str, ...]) -> None:
         """Read the optimizer's state of these parameters, and upload it as the group's newest part."""
         optimizer = self._optimizer
-        clock = self._host.clock
         assert optimizer is not None, "without an optimizer there are no groups"
-        body = await read_device(clock, lambda: encode_state(optimizer.read_optimizer(group)))
-        part = StoredPart(self._next_number, len(body), digest(body))
-        self._next_number += 1
-        await self._host.uploader.upload(self._host.mailbox, clock, self._make_key(part), body)
-        self._parts[group] = part
+        read = partial(optimizer.read_optimizer, group)
+        self._parts[group] = await upload_part(self._host, self._folder, next(self._numbers), read)
 
     async def _write_record(self) -> None:
-        """Write or replace the handover's record, which lists the uploaded parts and the position in the data."""
-        parts = [[part.number, part.size, part.digest] for part in self._parts.values()]
         key, position = self._record
-        record = {"format": FORMAT, "run": self._run, "parts": parts, "position": position}
-        await self._host.mailbox.put(key, canonical_json(record))
-
-    def _make_key(self, part: StoredPart) -> str:
-        return f"{self._folder}{part.number:06d}"
+        await write_record(self._host, key, self._run, self._parts.values(), position)
 
 
 async def take_handover(host: Host, run: str, read: StateReader = decode_state) -> Handover | None:
     """Claim and download the state that a preempted node has left, and delete it from the mailbox.
 
     A handover of this node's own name comes first, and otherwise the newest one. A handover that can't be read is
-    deleted, reported and skipped.
+    deleted, reported and skipped. If only a part is lost, the optimizer starts fresh for that part's parameters.
 
     Args:
         run: The run's id.
@@ -237,13 +204,15 @@ async def take_handover(host: Host, run: str, read: StateReader = decode_state) 
         claim = canonical_json({"node": host.node, "incarnation": host.incarnation, "nonce": host.new_nonce()})
         if not isinstance(await create_once(host.mailbox, host.clock, f"{folder}/claim", claim), Created):
             continue
-        handover = await _load_handover(host, run, record_key, read)
+        loaded = await load_state(host, record_key, run, read)
         for key in (record_key, *(key for key in keys if key.startswith(f"{folder}/") and key != record_key)):
             await host.mailbox.delete(key)
         await host.mailbox.delete(f"{folder}/claim")
-        if isinstance(handover, Handover):
-            return handover
-        host.emit(HandoverSkipped(str(parse_handover_key(record_key)), handover.reason))
+        node = str(parse_handover_key(record_key))
+        if not isinstance(loaded, Rejected):
+            step = int(record_key.removeprefix(f"{folder}/{RECORD}"))
+            return Handover(node, step, loaded.state if loaded.state.plain else None, loaded.position)
+        host.emit(HandoverSkipped(node, loaded.reason))
     return None
 
 
@@ -263,36 +232,3 @@ def find_free_handovers(keys: Iterable[str], node: str) -> list[str]:
     records = [key for key in keys if f"/{RECORD}" in key and parse_handover_key(key) is not None]
     free = [key for key in records if key.rpartition("/")[0] not in taken]
     return sorted(free, key=lambda key: (parse_handover_key(key) == node, key.rpartition("/")[2], key), reverse=True)
-
-
-async def _load_handover(host: Host, run: str, key: str, read: StateReader) -> Handover | Rejected:
-    """Download the handover whose record is at ``key``, or return why that record can't be used.
-
-    Missing and damaged parts of the optimizer's state are left out.
-    """
-    body = await bounded_get(host.mailbox, key, MAX_RECORD_BYTES)
-    if body is None:
-        return Rejected("its record is missing")
-    record = decode(body, _StoredRecord, MAX_RECORD_BYTES, format=FORMAT, run=run)
-    if isinstance(record, Rejected):
-        return Rejected(f"its record is invalid: {record.reason}")
-    arrays: dict[str, Array] = {}
-    plain: dict[str, object] = {}
-    for number, size, expected in record.parts:
-        content = await bounded_get(host.mailbox, f"{key.rpartition('/')[0]}/{number:06d}", size)
-        state = read(content) if content is not None and digest(content) == expected else None
-        if isinstance(state, SavedState):  # without a part, the optimizer starts fresh for some parameters
-            arrays.update(state.arrays)
-            plain.update(state.plain)
-    step = int(key.rpartition("/")[2].removeprefix(RECORD))
-    return Handover(str(parse_handover_key(key)), step, SavedState(arrays, plain) if plain else None, record.position)
-
-
-@dataclass(frozen=True, slots=True)
-class _StoredRecord:
-    format: int
-    run: str
-    parts: Annotated[
-        tuple[tuple[Count, Annotated[int, Meta(ge=0, le=MAX_BYTES)], Sha256], ...], Meta(max_length=MAX_PARTS)
-    ]
-    position: Mapping[str, object]

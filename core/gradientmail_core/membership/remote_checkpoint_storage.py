@@ -1,6 +1,6 @@
 """Remote checkpoints: the whole state of a node in the mailbox, for the next process with its name.
 
-    checkpoints/{node}/{number}-{incarnation}/{part}     the state, in parts of at most 64 MiB
+    checkpoints/{node}/{number}-{incarnation}/{part}     a part of the state, as ``state_parts.py`` stores it
     checkpoints/{node}/{number}-{incarnation}/record     the digests of the parts, written last
 
 Older checkpoints are deleted after the record is written. So one complete checkpoint exists wherever a process dies,
@@ -9,36 +9,32 @@ late.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Annotated
-
-from msgspec import Meta
+from functools import partial
+from typing import TypeAlias
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import RemoteCheckpointSkipped
 from gradientmail_core.membership.run import Host
-from gradientmail_core.protocol.create_once import bounded_get
-from gradientmail_core.protocol.records import FORMAT, MAX_RECORD_BYTES, digest
-from gradientmail_core.protocol.saved_state import SavedState, StateReader, decode_state, encode_state
-from gradientmail_core.protocol.strict_json import Rejected, Sha256, canonical_json, decode
+from gradientmail_core.membership.state_parts import (
+    MAX_BYTES,
+    PART_BYTES,
+    group_by_size,
+    load_state,
+    upload_part,
+    write_record,
+)
+from gradientmail_core.protocol.saved_state import SavedState, describe_array
+from gradientmail_core.protocol.strict_json import Rejected
 
 REMOTE_CHECKPOINTS = "checkpoints/"
-PART_BYTES = 64 * 2**20  # takes seconds on a usual connection, so an interrupted upload loses little
-MAX_PARTS = 10_000  # keys have four digits for them
-MAX_BYTES = 64 * 2**30  # bounds the memory that a false record can make a node allocate
 FALLBACK_OLDER = "continuing from the checkpoint before it"
 FALLBACK_FRESH = "starting like a new node, from the run's newest parameters"
-_KEY = re.compile(r"checkpoints/([^/]+)/(\d{10}-[0-9a-f]{16})/(record|\d{4})\Z", re.ASCII)
+_KEY = re.compile(r"checkpoints/([^/]+)/(\d{10}-[0-9a-f]{16})/(record|\d{4,6})\Z", re.ASCII)
 
-
-@dataclass(frozen=True, slots=True)
-class _StoredRecord:
-    format: int
-    run: str
-    node: str
-    size: Annotated[int, Meta(ge=0, le=MAX_BYTES)]
-    parts: Annotated[tuple[Sha256, ...], Meta(max_length=MAX_PARTS)]
+Loader: TypeAlias = Callable[[Host, str, str], Awaitable[SavedState | Rejected]]
+""":func:`load_checkpoint`, or a function of ``migrate`` that also loads the checkpoints of earlier releases."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +58,12 @@ def parse_checkpoint_key(key: str) -> RemoteCheckpointKey | None:
     return None if match is None else RemoteCheckpointKey(match[1], match[2], match[3] == "record")
 
 
+async def load_checkpoint(host: Host, folder: str, run: str) -> SavedState | Rejected:
+    """Download the checkpoint in ``folder``, or return why it is incomplete or damaged."""
+    loaded = await load_state(host, f"{folder}record", run)
+    return loaded if isinstance(loaded, Rejected) else next(iter(loaded.losses), loaded.state)
+
+
 class RemoteCheckpointStore:
     """Saves one node's training checkpoint in the mailbox, and loads it again after a restart.
 
@@ -83,23 +85,23 @@ class RemoteCheckpointStore:
         Raises:
             ConfigurationError: The state is too large or can't be encoded.
         """
-        body = await self._host.clock.compute(lambda: encode_state(state))
-        if len(body) > min(MAX_BYTES, MAX_PARTS * PART_BYTES):
+        sizes = {name: array.nbytes for name, array in state.arrays.items()}
+        if (size := sum(sizes.values())) > MAX_BYTES:
             raise ConfigurationError(
-                f"A remote checkpoint of {len(body):,} bytes is too large.", "Save checkpoints on disk instead."
+                f"A remote checkpoint of {size:,} bytes is too large.", "Save checkpoints on disk instead."
             )
+        for name, array in state.arrays.items():
+            describe_array(name, array)  # a checkpoint that can never be finished must leave no parts
         folder = f"{self._prefix}{await self._next_number():010d}-{self._host.incarnation}/"
-        digests = []
-        for index, start in enumerate(range(0, len(body), PART_BYTES)):
-            part = body[start : start + PART_BYTES]
-            digests.append(digest(part))
-            await self._host.mailbox.put(f"{folder}{index:04d}", part)
-        record = {"run": self._run, "node": self._host.node, "size": len(body), "parts": digests, "format": FORMAT}
-        await self._host.mailbox.put(f"{folder}record", canonical_json(record))
+        parts = []
+        for number, names in enumerate(group_by_size(sizes, PART_BYTES) or [()]):
+            values = partial(SavedState, {name: state.arrays[name] for name in names}, {} if number else state.plain)
+            parts.append(await upload_part(self._host, folder, number, values))
+        await write_record(self._host, f"{folder}record", self._run, parts, {})
         await self._delete_older(folder)
-        return len(body)
+        return sum(part.size for part in parts)
 
-    async def load_newest(self, read: StateReader = decode_state) -> SavedState | None:
+    async def load_newest(self, load: Loader = load_checkpoint) -> SavedState | None:
         """Return the state of the newest complete checkpoint; None if there is none.
 
         Emits :class:`RemoteCheckpointSkipped` for newer checkpoints that are damaged or incomplete.
@@ -107,7 +109,7 @@ class RemoteCheckpointStore:
         skipped: dict[str, str] = {}
         newest: SavedState | None = None
         for folder in sorted({folder for folder, _ in await self._list_objects()}, reverse=True):
-            state = await self._load(folder, read)
+            state = await load(self._host, folder, self._run)
             if isinstance(state, SavedState):
                 newest = state
                 break
@@ -146,26 +148,3 @@ class RemoteCheckpointStore:
         ]
         for key in sorted(older, key=lambda key: not key.endswith("/record")):
             await self._host.mailbox.delete(key)
-
-    async def _load(self, folder: str, read: StateReader) -> SavedState | Rejected:
-        """Download and decode the checkpoint in ``folder``, or return why it is incomplete or damaged."""
-        body = await bounded_get(self._host.mailbox, f"{folder}record", MAX_RECORD_BYTES)
-        if body is None:
-            return Rejected("it was never finished")
-        record = decode(body, _StoredRecord, MAX_RECORD_BYTES, format=FORMAT, run=self._run, node=self._host.node)
-        if isinstance(record, Rejected):
-            return Rejected(f"its record is invalid: {record.reason}")
-        state = await self._read_parts(folder, record.size, record.parts)
-        return state if isinstance(state, Rejected) else read(state)
-
-    async def _read_parts(self, folder: str, size: int, digests: Sequence[str]) -> bytearray | Rejected:
-        """Download and join a checkpoint's parts, or return why they don't match the expected digests and size."""
-        body = bytearray()
-        for index, expected in enumerate(digests):
-            part = await bounded_get(self._host.mailbox, f"{folder}{index:04d}", min(PART_BYTES, size - len(body)))
-            if part is None:
-                return Rejected(f"its part {index:04d} is missing")
-            if digest(part) != expected:
-                return Rejected(f"its part {index:04d} is damaged")
-            body += part
-        return body if len(body) == size else Rejected("its size is not what its record names")

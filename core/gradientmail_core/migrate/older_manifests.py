@@ -30,6 +30,7 @@ This is what each format added, with a git commit that writes it. Formats 3 and 
   in reports; ``is_game`` in rates and measures. The measures no longer have ``overlap``, ``redundant`` and ``trend``,
   rates no ``momentum``, and snapshots no ``unmoved``. An upgraded manifest has ``conventions`` in place of ``origin``.
   Remote checkpoints, handovers and a loop's objects are safetensors files, also in a run of an older format.
+  A remote checkpoint has the parts and the record of a handover.
 """
 
 import shlex

@@ -1,19 +1,26 @@
 """Reads the remote checkpoints, handovers and loop's objects that were stored up to format 12, as today's.
 
 Such a file has the length of a JSON header (8 bytes, little-endian), that header, and the bytes of each array. It is
-recognized by its header, because a run that isn't a job keeps its format while newer nodes write to it.
+recognized by its header, because a run that isn't a job keeps its format while newer nodes write to it. A remote
+checkpoint was one such file, cut into parts, and its record has the file's ``size``.
 """
 
 import json
 import math
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 
 from gradientmail_core.adapters.objects.packed_state import OBJECT, TENSOR_MARK
 from gradientmail_core.adapters.plain_values import encode_value
+from gradientmail_core.membership.remote_checkpoint_storage import load_checkpoint
+from gradientmail_core.membership.run import Host
+from gradientmail_core.membership.state_parts import MAX_BYTES
+from gradientmail_core.protocol.create_once import bounded_get, get_payload
+from gradientmail_core.protocol.records import MAX_RECORD_BYTES, digest
 from gradientmail_core.protocol.saved_state import (
     DTYPES,
     Array,
@@ -23,13 +30,20 @@ from gradientmail_core.protocol.saved_state import (
     encode_state,
     view_as_bytes,
 )
-from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.protocol.strict_json import Count, Rejected, Sha256, decode
 from gradientmail_core.tensors.payload import LENGTH_BYTES, Body
 from gradientmail_core.utils.arithmetic import ceil_div
 
 _OBJECT_ALIGNMENT: Final = 16
 """In the file of an object, each tensor began at a multiple of this."""
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
+
+
+@dataclass(frozen=True, slots=True)
+class _CheckpointRecord:
+    run: str
+    size: Count
+    parts: tuple[Sha256, ...]
 
 
 def read_state(body: Body, upgrade: Callable[[SavedState], SavedState] = lambda state: state) -> SavedState | Rejected:
@@ -49,11 +63,6 @@ def read_state(body: Body, upgrade: Callable[[SavedState], SavedState] = lambda 
         return upgrade(SavedState(arrays, {**header["plain"]}))
     except _MALFORMED as problem:
         return Rejected(f"its header doesn't describe its data ({problem!s:.200})")
-
-
-def read_checkpoint(body: Body) -> SavedState | Rejected:
-    """Parse a remote checkpoint of any release."""
-    return read_state(body, upgrade_checkpoint)
 
 
 def read_handover_part(body: Body) -> SavedState | Rejected:
@@ -79,6 +88,23 @@ def upgrade_checkpoint(old: SavedState) -> SavedState:
         case _:
             return old
     return SavedState(trainer.arrays, {**old.plain, "trainer": trainer.plain})
+
+
+async def load_any_checkpoint(
+    host: Host, folder: str, run: str, upgrade: Callable[[SavedState], SavedState] = upgrade_checkpoint
+) -> SavedState | Rejected:
+    """Download a remote checkpoint of any release. An older one's contents go through ``upgrade``."""
+    body = await bounded_get(host.mailbox, f"{folder}record", MAX_RECORD_BYTES)
+    record = decode(body or b"", _CheckpointRecord, MAX_RECORD_BYTES, run=run)
+    if isinstance(record, Rejected):
+        return await load_checkpoint(host, folder, run)
+    file = bytearray()
+    for number, expected in enumerate(record.parts):
+        part = await get_payload(host.mailbox, f"{folder}{number:04d}", min(record.size, MAX_BYTES) - len(file))
+        if part is None or digest(part) != expected:
+            return Rejected(f"its part {number} is {'missing' if part is None else 'damaged'}")
+        file += part
+    return read_state(file, upgrade)
 
 
 def upgrade_object(packed: Packed) -> Packed:
@@ -120,7 +146,7 @@ def _upgrade_value(old: SavedState, name: str, value: object, arrays: dict[str, 
         entries.append(list(entry))
         return f"{TENSOR_MARK}{len(entries) - 1}"
 
-    def decode(stored: Any) -> object:
+    def unwrap(stored: Any) -> object:
         match stored:
             case {"tensor": path, "dtype": dtype, "shape": shape}:
                 return mark(path, "torch", dtype, shape)
@@ -131,13 +157,13 @@ def _upgrade_value(old: SavedState, name: str, value: object, arrays: dict[str, 
             case {"float": text}:
                 return float(text)
             case {"dict": rows}:
-                return {key: decode(item) for key, item in rows}
+                return {key: unwrap(item) for key, item in rows}
             case {"list": items}:
-                return list(map(decode, items))
+                return list(map(unwrap, items))
             case {"tuple": items}:
-                return tuple(map(decode, items))
+                return tuple(map(unwrap, items))
             case {"json": plain}:
                 return plain
         return stored
 
-    return [encode_value(decode(value)), entries]
+    return [encode_value(unwrap(value)), entries]

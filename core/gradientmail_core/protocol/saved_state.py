@@ -54,6 +54,14 @@ def view_as_bytes(array: Array) -> Packed:
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8)
 
 
+def describe_array(name: str, array: Any) -> tuple[str, tuple[int, ...]]:
+    """Return the dtype's code and the shape that an array is stored with, or raise :class:`ConfigurationError`."""
+    dtype, shape = (array.dtype.name, array.shape) if isinstance(array, np.ndarray) else ("uint8", (array.nbytes,))
+    if dtype not in _CODES:
+        raise ConfigurationError(f"The array {name!r} has dtype {dtype}.", "Save arrays of numbers only.")
+    return _CODES[dtype], shape
+
+
 def encode_state(state: SavedState, read_bytes: Callable[[Any], Packed] = view_as_bytes) -> memoryview:
     """Return the file of a saved state.
 
@@ -69,10 +77,7 @@ def encode_state(state: SavedState, read_bytes: Callable[[Any], Packed] = view_a
     end = 0
     # The format allows no padding. So arrays whose size has a larger power of two come first, which aligns them all.
     for name, array in sorted(arrays.items(), key=lambda pair: -(pair[1].nbytes & -pair[1].nbytes)):
-        dtype, shape = (array.dtype.name, array.shape) if isinstance(array, np.ndarray) else ("uint8", (array.nbytes,))
-        if dtype not in _CODES:
-            raise ConfigurationError(f"The array {name!r} has dtype {dtype}.", "Save arrays of numbers only.")
-        entries.append(TensorEntry(name, _CODES[dtype], shape, end, end + array.nbytes))
+        entries.append(TensorEntry(name, *describe_array(name, array), end, end + array.nbytes))
         end += array.nbytes
     try:
         header = encode_header(entries, {"plain": json.dumps(state.plain, separators=(",", ":"))})

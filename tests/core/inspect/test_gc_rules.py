@@ -114,7 +114,7 @@ async def test_last_checkpoint_stays_for_a_month(store: InspectedStore) -> None:
     def part(node: str, number: int, name: str) -> str:
         return f"checkpoints/{node}/{number:010d}-{'0' * 16}/{name}"
 
-    newest = {part("gone", 7, name) for name in ("0000", "0001", "record")}
+    newest = {part("gone", 7, name) for name in ("000000", "000001", "record")}
     left = {part("gone", 6, "0000"), part("gone", 6, "record"), part("gone", 8, "0000"), part("never", 0, "0000")}
     lives = {part("a", 1, name) for name in ("0000", "record")} | {part("a", 0, "record")}
     foreign = {"checkpoints/readme", "checkpoints/gone/x/record"}

@@ -1,13 +1,16 @@
 import asyncio
 from collections.abc import Callable
 
+import numpy as np
 import pytest
 
+from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import RemoteCheckpointSkipped
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.membership import remote_checkpoint_storage
 from gradientmail_core.membership.remote_checkpoint_storage import FALLBACK_FRESH, FALLBACK_OLDER, RemoteCheckpointStore
+from gradientmail_core.protocol.saved_state import SavedState
 from tests.core.membership.parts import Place
 from tests.core.protocol.saved_states import is_same_state, make_state
 
@@ -23,10 +26,26 @@ async def test_new_checkpoint_replaces_the_older_one(place: Place) -> None:
     store = RemoteCheckpointStore(place.host("a"), RUN)
     assert await store.load_newest() is None
     for value in (1.0, 2.0, 3.0):
-        size = await store.save(make_state(value))
+        await store.save(make_state(value))
     assert is_same_state(await store.load_newest(), make_state(3.0))
     keys = place.listed("checkpoints/a/")
-    assert len({key.rsplit("/", 1)[0] for key in keys}) == 1 and len(keys) == 1 + -(-size // 256)
+    assert len({key.rsplit("/", 1)[0] for key in keys}) == 1 and len(keys) == 3, "two parts and a record"
+
+
+@pytest.mark.parametrize("arrays", [{}, {"none": np.zeros(0)}, make_state(1.0).arrays])
+async def test_loaded_arrays_can_be_trained_in_place(place: Place, arrays) -> None:
+    store = RemoteCheckpointStore(place.host("a"), RUN)
+    await store.save(SavedState(arrays, {"epoch": 2}))
+    loaded = await store.load_newest()
+    assert is_same_state(loaded, SavedState(arrays, {"epoch": 2}))
+    assert all(array.flags.writeable and array.flags.aligned for array in loaded.arrays.values())
+
+
+@pytest.mark.parametrize(("arrays", "plain"), [({"large": np.zeros(999, complex)}, {}), ({}, {"epoch": object()})])
+async def test_state_that_cannot_be_encoded_leaves_nothing(place: Place, arrays, plain) -> None:
+    with pytest.raises(ConfigurationError):
+        await RemoteCheckpointStore(place.host("a"), RUN).save(SavedState({**make_state(1.0).arrays, **arrays}, plain))
+    assert not place.listed("checkpoints/")
 
 
 async def test_checkpoint_belongs_to_one_node_and_run(place: Place) -> None:
@@ -44,7 +63,7 @@ async def test_older_checkpoint_replaces_a_damaged_one(place: Place) -> None:
     await older.save(make_state(1.0))
     older_objects = {key: await place.mailbox.get(key) for key in place.listed("checkpoints/")}
     await newer.save(make_state(2.0))
-    damaged_key = next(key for key in place.listed("checkpoints/") if key.endswith("/0001"))
+    damaged_key = next(key for key in place.listed("checkpoints/") if key.endswith("/000001"))
     await place.mailbox.put(damaged_key, b"junk")
     assert await newer.load_newest() is None
     for key, body in older_objects.items():
@@ -64,9 +83,9 @@ def flip_bit(body: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("part", "damage", "reason"),
     [
-        ("0001", truncate, "its part 0001 is damaged"),
-        ("0001", flip_bit, "its part 0001 is damaged"),
-        ("0001", None, "its part 0001 is missing"),
+        ("000001", truncate, "its part 1 is damaged"),
+        ("000001", flip_bit, "its part 1 is damaged"),
+        ("000001", None, "its part 1 is missing"),
         ("record", truncate, "its record is"),
         ("record", flip_bit, "its record is"),
         ("record", None, "never finished"),

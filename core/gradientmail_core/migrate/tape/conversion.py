@@ -7,6 +7,7 @@ then nobody sees the folder, so a conversion can be interrupted anywhere and rep
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, TypeAlias
 
 from gradientmail_core.algorithms.diloco import parse_diloco
@@ -24,7 +25,7 @@ from gradientmail_core.membership.remote_checkpoint_storage import (
 )
 from gradientmail_core.membership.run import Host, Run
 from gradientmail_core.membership.run_lookup import FoundRun, find_run
-from gradientmail_core.migrate.older_states import read_state, upgrade_checkpoint
+from gradientmail_core.migrate.older_states import load_any_checkpoint, upgrade_checkpoint
 from gradientmail_core.migrate.tape.converted_mailbox import CONVERTED_FOLDER, has_converted_run
 from gradientmail_core.migrate.tape.tape_view import TapeView, find_old_key, view_tape_run
 from gradientmail_core.migrate.tape.translation import (
@@ -317,12 +318,13 @@ async def _convert_checkpoints(
         The names of the nodes whose checkpoint was converted, and a warning for each unusable checkpoint.
     """
     keys = [parse_checkpoint_key(entry.key) for entry in await list_objects(source.mailbox, REMOTE_CHECKPOINTS)]
+    load_unchanged = partial(load_any_checkpoint, upgrade=lambda state: state)
     converted = []
     warnings = list[str]()
     for node in sorted({key.node for key in keys if key is not None}):
         progress(f"converting the remote checkpoint of {node}")
         reader = replace(source, node=node, emit=lambda event: warnings.append(f"Warning: {event}."))
-        old = await RemoteCheckpointStore(reader, found.manifest.run).load_newest(read_state)
+        old = await RemoteCheckpointStore(reader, found.manifest.run).load_newest(load_unchanged)
         if old is None:
             continue
         session = old.plain.get("session")

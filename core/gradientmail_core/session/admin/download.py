@@ -24,7 +24,7 @@ from gradientmail_core.membership.run import Host
 from gradientmail_core.membership.run_lookup import FoundRun, find_run
 from gradientmail_core.membership.same_model import read_description
 from gradientmail_core.migrate.older_manifests import read_older_manifest
-from gradientmail_core.migrate.older_states import read_checkpoint
+from gradientmail_core.migrate.older_states import load_any_checkpoint
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.migrate.tape.tape_view import read_any_layout
 from gradientmail_core.protocol.buffer_records import read_buffers
@@ -213,7 +213,7 @@ def download_remote_checkpoint(
         found = loop.run(find_run(host))
         if found is None:
             return None
-        return loop.run(RemoteCheckpointStore(host, found.manifest.run).load_newest(read_checkpoint))
+        return loop.run(RemoteCheckpointStore(host, found.manifest.run).load_newest(load_any_checkpoint))
 
 
 def _log_for_reader(event: Event) -> None:

@@ -24,7 +24,7 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.membership.remote_checkpoint_storage import FALLBACK_FRESH, RemoteCheckpointStore
 from gradientmail_core.membership.run import Host
-from gradientmail_core.migrate.older_states import read_checkpoint
+from gradientmail_core.migrate.older_states import load_any_checkpoint
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.runtime.background_thread import BackgroundLoop
 from gradientmail_core.session.runtime.environment_variables import parse_variable
@@ -86,7 +86,7 @@ class RemoteCheckpointer:
                 part.
         """
         assert self._store is not None, "open_store comes first"
-        checkpoint = loop.run(self._store.load_newest(read_checkpoint))
+        checkpoint = loop.run(self._store.load_newest(load_any_checkpoint))
         if checkpoint is None:
             return
         trainer_state = checkpoint.plain.get("trainer")

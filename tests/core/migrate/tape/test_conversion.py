@@ -3,6 +3,7 @@ import itertools
 import json
 import random
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -12,7 +13,7 @@ from gradientmail_core.membership.remote_checkpoint_storage import RemoteCheckpo
 from gradientmail_core.membership.run import Host, Run
 from gradientmail_core.membership.run_lookup import find_run
 from gradientmail_core.migrate.older_manifests import read_older_manifest
-from gradientmail_core.migrate.older_states import read_state
+from gradientmail_core.migrate.older_states import load_any_checkpoint
 from gradientmail_core.migrate.tape.conversion import convert_run
 from gradientmail_core.migrate.tape.converted_mailbox import follow_conversion
 from gradientmail_core.migrate.tape.tape_view import view_tape_run
@@ -120,7 +121,7 @@ async def test_step_is_kept_and_checkpoints_name_the_new_commits(clock, old, lat
     objects = old("handoff")
     host = await make_host(clock, objects)
     saved = await RemoteCheckpointStore(replace(host, node="a", mailbox=await view(host)), run_of(objects)).load_newest(
-        read_state
+        partial(load_any_checkpoint, upgrade=lambda state: state)
     )
     keys = [find_newest(objects, fragment) for fragment in range(2)]
     step = max(json.loads(objects[key])["newest_step"] for key in keys) + late_by

@@ -92,7 +92,7 @@ def test_checkpoint_without_session_state_is_skipped(plain: dict[str, object]) -
 
 
 async def damage_checkpoint(mailbox: gm.MemoryMailbox) -> str:
-    key = next(entry.key for entry in await list_all(mailbox, "checkpoints/") if entry.key.endswith("/0000"))
+    key = next(entry.key for entry in await list_all(mailbox, "checkpoints/") if entry.key.endswith("/000000"))
     await mailbox.put(key, b"junk")
     return key
 
@@ -106,7 +106,7 @@ def test_damaged_checkpoint_is_a_warning(caplog: pytest.LogCaptureFixture) -> No
         assert trainer.loaded is None
     warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
     name = key.rsplit("/", 1)[0]
-    assert [line for line in warnings if name in line and "0000 is damaged" in line and "newest parameters" in line]
+    assert [line for line in warnings if name in line and "part 0 is damaged" in line and "newest parameters" in line]
 
 
 def test_omitted_parts_are_reported_once() -> None:
