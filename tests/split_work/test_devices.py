@@ -127,6 +127,7 @@ def test_refused_machine_names_the_change_and_leaves_no_trace(job, monkeypatch):
     ("plugin", "options", "second", "text"),
     [
         ("hf", WARMING_ONE, WARMING_TWO, "warmup_steps: 4 here, 8 in the run"),
+        ("lightning", ONE | {"divides_schedule": True}, TWO, "The learning rate schedule counts 10 steps"),
         ("lightning", EVERY_FOUR_BATCHES | {"stream": True, "max_steps": 9}, TWO, "read in order"),
     ],
 )

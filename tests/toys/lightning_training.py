@@ -61,7 +61,8 @@ class Module(lightning.LightningModule):
             rhythm = {} if toy.by_epoch else {"interval": "step", "frequency": toy.every * toy.accumulate}
             return [optimizer], [{"scheduler": scheduler, "monitor": toy.monitor, **rhythm}]
         if toy.schedule == "trainer":
-            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, self.trainer.estimated_stepping_batches)
+            steps = self.trainer.estimated_stepping_batches // (self.trainer.world_size if toy.divides_schedule else 1)
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, steps)
         return [optimizer], [{"scheduler": scheduler, "interval": toy.schedule_interval}]
 
 

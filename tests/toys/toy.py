@@ -53,6 +53,7 @@ class Toy:
     has_buffers: bool = False  # Lightning
     rate: float = 0.1
     schedule: Literal["linear", "constant", "plateau", "trainer"] = "linear"  # the last has the trainer's length
+    divides_schedule: bool = False  # Lightning: the script divides that length by its number of processes
     schedule_interval: Literal["step", "epoch"] = "step"  # Lightning
     adam: bool = False
     overflows: int = 0  # steps until the loss scale fits fp16
