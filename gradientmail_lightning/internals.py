@@ -542,6 +542,11 @@ def count_trained_epochs(trainer: "Trainer") -> float:
     return trainer.max_epochs - 1 if has_extra_epoch else trainer.max_epochs
 
 
+def is_swa_hook(method: object) -> bool:
+    """Return whether ``method`` is Lightning's own hook for SWA, which :func:`switch_to_swa_schedule` repeats."""
+    return getattr(method, "__qualname__", "").startswith(f"{_SWA}.")
+
+
 def switch_to_swa_schedule(trainer: "Trainer", step: int, epoch: int) -> None:
     """Let ``StochasticWeightAveraging`` swap in its scheduler, if it would have done so by this ``epoch``.
 

@@ -170,6 +170,8 @@ class ScriptHooks(StepHooks):
         if now <= self._resumed_epoch:
             return
         for method, *first_arguments in self._bind("on_train_epoch_start"):
+            if internals.is_swa_hook(method):
+                continue
             conditions = find_conditions(method, *first_arguments, counter="current_epoch")
             for epoch in find_switches(conditions, range(self._resumed_epoch, now), self.report_missed):
                 with internals.showing_step(trainer, trainer.global_step // self._increment, epoch):
