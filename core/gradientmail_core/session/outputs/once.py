@@ -2,7 +2,6 @@
 
 import os
 import secrets
-import sys
 from collections.abc import Callable, Coroutine
 from typing import TypeAlias
 
@@ -18,7 +17,7 @@ from gradientmail_core.session.admin.download import open_read_only
 from gradientmail_core.session.runtime.borrowed_mailbox import resolve_mailbox
 from gradientmail_core.session.runtime.environment_variables import read_switch
 from gradientmail_core.session.trainings.command_history import LATEST, read_visits
-from gradientmail_core.session.trainings.command_line import describe_command
+from gradientmail_core.session.trainings.command_line import describe_command, read_command
 from gradientmail_core.session.trainings.same_training import compare_values
 from gradientmail_core.session.trainings.start import read_start
 from gradientmail_core.session.trainings.training_log import open_log
@@ -88,7 +87,7 @@ def _name_upcoming(mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.P
     start = read_start()
     if start.seeds:
         return start.seeds
-    command = describe_command(sys.argv)
+    command = describe_command(read_command())
     resumes, continues = (read_switch(name, os.environ) for name in (RESUME, CONTINUE_PREVIOUS))
     with open_log(mailbox, secret, False, LEASE_TIMEOUT) as log:
         trainings = list(dict.fromkeys(record.training for record in log.history))

@@ -31,6 +31,18 @@ _READ_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".json", ".jsonl", ".c
 _OWN_PACKAGES: Final = ("gradientmail_core", "gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx")
 
 
+def read_command() -> list[str]:
+    """Return the words of this process's command, as in ``sys.argv``.
+
+    A notebook has no command. Its kernel was started with other words on each machine, and after each restart.
+    """
+    kernel = getattr(sys.modules.get("ipykernel.kernelapp"), "IPKernelApp", None)
+    started_with = kernel.instance().argv if kernel is not None and kernel.initialized() else []
+    if started_with and sys.argv[1 : 1 + len(started_with)] == started_with:  # `%run` puts its script's words there
+        return ["notebook", *sys.argv[1 + len(started_with) :]]
+    return sys.argv
+
+
 def describe_command(
     words: Sequence[str], started_at: float = math.inf, outputs: Collection[str] = (), known: Collection[str] = ()
 ) -> Command:

@@ -22,7 +22,12 @@ from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.training_records import Evidence, Identity
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.trainings.command_history import find_command_start
-from gradientmail_core.session.trainings.command_line import describe_command, digest_command, find_addresses
+from gradientmail_core.session.trainings.command_line import (
+    describe_command,
+    digest_command,
+    find_addresses,
+    read_command,
+)
 
 _LIBRARIES: Final = ("torch", "transformers", "trl", "peft", "diffusers", "lightning", "pytorch_lightning", "mlx_lm")
 _commands: dict[tuple[str, ...], Identity] = {}
@@ -39,7 +44,7 @@ def add_command(own: Identity, outputs: Collection[object] = (), known: Collecti
         outputs: The folders in which the trainer saves, or None for those that it lacks.
         known: Names of further options that are the machine's.
     """
-    words = tuple(sys.argv)
+    words = tuple(read_command())
     if words not in _commands:
         command = describe_command(words, find_command_start(), [str(folder) for folder in outputs if folder], known)
         _commands[words] = Identity(command=digest_command(words), evidence=Evidence(command))

@@ -23,7 +23,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOU
 from gradientmail_core.protocol.training_records import Start, TrainingRecord
 from gradientmail_core.script_hosts.script_start import get_start_folder, restore_random_states
 from gradientmail_core.session.runtime.environment_variables import read_switch
-from gradientmail_core.session.trainings.command_line import digest_command
+from gradientmail_core.session.trainings.command_line import digest_command, read_command
 from gradientmail_core.session.trainings.earlier_trainings import name_mailbox
 from gradientmail_core.session.trainings.same_training import SEEDED, Comparison
 from gradientmail_core.session.trainings.training_choice import follow_line
@@ -51,7 +51,7 @@ def read_start(environment: Mapping[str, str] = os.environ) -> Start:
 
 @cache
 def _describe_process() -> Start:
-    return Start(find_process_start(), os.path.basename(sys.argv[0]))
+    return Start(find_process_start(), os.path.basename(read_command()[0]))
 
 
 def encode_start(words: Sequence[str], mailbox: str, seeds: str | None, environment: Mapping[str, str]) -> str:
