@@ -116,6 +116,9 @@ FOUND = {
     "hooks see the step of SIGTERM": Example(
         Script(evaluate=8, save=4, features=("own_saves",)), Fleet(False, "SIGTERM", share=0.5)
     ),
+    "late machine gets the rate of SWA": Example(
+        Script("lightning", schedule="linear", features=("swa",)), Fleet(False, "SIGTERM", share=0.8)
+    ),
 }
 FOUND_SLOWLY = {
     "checkpoint that Lightning resumes and saves again is not overwritten": Example(
@@ -135,9 +138,6 @@ FOUND_SLOWLY = {
     ),
     "job that begins with a checkpoint evaluates on start": Example(
         Script(evaluate=10, save=10, features=("evaluate_first", "resume"), has_checkpoint=True), Fleet(signal=None)
-    ),
-    "late machine gets the rate of SWA": Example(
-        Script("lightning", schedule="linear", features=("swa",)), Fleet(False, "SIGTERM", share=0.8)
     ),
     "replacement makes all evaluations": Example(Script("mlx", evaluate=5), Fleet(False, share=0.2)),
     "best checkpoint after unfreezing": Example(
