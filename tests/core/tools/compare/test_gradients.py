@@ -1,6 +1,7 @@
 """Sketches keep distances, and the tolerance follows a device's own noise."""
 
 import math
+from types import SimpleNamespace
 
 import mlx.core as mx
 import pytest
@@ -10,6 +11,7 @@ from gradientmail_core.tools.compare.gradients import check_gradients
 from gradientmail_core.tools.compare.record import Runs
 from gradientmail_core.tools.compare.startup.gradientmail_observer import still_weights
 from gradientmail_core.tools.compare.startup.gradientmail_observer.digests import digest_samples
+from gradientmail_core.tools.compare.startup.gradientmail_observer.loop_probes import LoopProbes
 from tests.core.tools.compare.test_checks import DIFFERS, UNJUDGED, make_record
 
 
@@ -81,3 +83,13 @@ def test_only_another_order_may_be_harmless(samples, verdict):
 
 def test_boxes_of_an_image_are_not_counted_as_samples():
     assert len(digest_samples({"labels": [torch.ones(3, 4)] * 4, "pixels": torch.ones(4, 8, 8)})) == 4
+
+
+def test_two_steps_of_a_loop_that_catches_up_keep_different_shifts():
+    shifts = []
+    for shift in (0, -1):  # the job's counter stands still meanwhile
+        recorder = SimpleNamespace(shift=shift, note_samples=lambda *_: None, note_loss=lambda _: None)
+        state = {"is_training": True, "is_idling": False, "is_catching_up": True, "_samples": [1]}
+        LoopProbes.note_gradient(SimpleNamespace(**state, _recorder=recorder, _loop=SimpleNamespace(steps=40)))
+        shifts.append(recorder.shift)
+    assert all(shifts) and len(set(shifts)) == 2

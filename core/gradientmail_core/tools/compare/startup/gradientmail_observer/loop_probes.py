@@ -106,8 +106,8 @@ class LoopProbes:
         """
         if self.is_training and not self.is_idling:
             if self._samples is not None:
-                if self.is_catching_up:
-                    self._recorder.shift = self._recorder.shift or -1
+                if self.is_catching_up:  # with a shift that no step has, or two steps in a row could look like one
+                    self._recorder.shift = self._recorder.shift or -1 - self._loop.steps
                 self._recorder.note_samples(self._samples, self._loop.steps)
             self._samples = None
             self._recorder.note_loss(loss)
