@@ -17,6 +17,7 @@ from gradientmail_core.adapters.script_reader.loop_average import LoopAverage, f
 from gradientmail_core.adapters.script_reader.source import parse_code
 from gradientmail_core.adapters.script_reader.step_condition import STEP, ConditionReader, StepCondition
 
+_LOGGING: Final = ("print", "info", "log")
 _SEE_ALL_STEPS: Final = "Put the forward and backward pass under `if loader.is_mine:`, and the loop sees all batches."
 
 
@@ -192,14 +193,33 @@ def _find_deciding_names(loop: ast.AST) -> Iterator[ast.Name]:
     """
     for node in ast.walk(loop):
         if isinstance(node, ast.If | ast.While):
-            functions = [part.func for line in node.body for part in ast.walk(line) if isinstance(part, ast.Call)]
-            called = {ast.unparse(function).rpartition(".")[2] for function in functions}
-            accumulates = "step" in called and "%" in ast.unparse(node.test)
-            only_logs = len(node.body) == 1 and not called.isdisjoint({"print", "info", "log"})
-            if not accumulates and not only_logs:
+            accumulates = any("step" in _name_calls(line) for line in node.body) and "%" in ast.unparse(node.test)
+            if not accumulates and not _only_logs(node.body, loop):
                 yield from (part for part in ast.walk(node.test) if isinstance(part, ast.Name))
         elif isinstance(node, ast.Assign) and ast.unparse(node.targets[0]).endswith(("lr", "['lr']")):
             yield from (part for part in ast.walk(node.value) if isinstance(part, ast.Name))
+
+
+def _only_logs(body: Sequence[ast.stmt], loop: ast.AST) -> bool:
+    """Return whether each line of ``body`` logs, or resets a sum of the ``loop`` that it has logged."""
+    if len(body) == 1 and not _name_calls(body[0]).isdisjoint(_LOGGING):  # it may be under `if is_main:`
+        return True
+    logs = [line for line in body if isinstance(line, ast.Expr) and _name_calls(line) & {*_LOGGING, "write"}]
+    logged = {part.id for line in logs for part in ast.walk(line) if isinstance(part, ast.Name)}
+    sums = {ast.unparse(part.target) for part in ast.walk(loop) if isinstance(part, ast.AugAssign)}
+
+    def is_harmless(line: ast.stmt) -> bool:
+        match line:
+            case ast.Assign(targets=[ast.Name(id=name)], value=ast.Constant(value=0)):
+                return name in logged & sums
+        return line in logs
+
+    return all(map(is_harmless, body))
+
+
+def _name_calls(line: ast.stmt) -> set[str]:
+    """Return the last parts of the names that a statement calls, such as ``step`` for ``optimizer.step()``."""
+    return {ast.unparse(part.func).rpartition(".")[2] for part in ast.walk(line) if isinstance(part, ast.Call)}
 
 
 def _describe_counter(name: str, place: str) -> str:

@@ -279,6 +279,32 @@ def test_loop_may_count_to_accumulate_and_to_print():
     assert [step for step in range(1, 20) if any(one.holds(step) for one in loop.awaited)] == [8, 16]
 
 
+def test_loop_may_reset_the_sum_that_it_has_logged_but_nothing_else():
+    loader, total, weight, strength = [1.0], 0.0, 1.0, 1.0
+    first = second = third = fourth = 0
+    for loss in loader:
+        loop = read_loop(sys._getframe(), loader)
+        total += loss * weight * strength
+        strength += 0.1
+        first += 1  # noqa: SIM113  # as scripts have it
+        second += 1  # noqa: SIM113
+        third += 1  # noqa: SIM113
+        fourth += 1  # noqa: SIM113
+        if first % 400 == 0:
+            sys.stdout.write(f"loss {total / 400}")
+            total = 0.0
+        if second == 400:
+            print(weight)
+            weight = 0.0
+        if third % 400 == 0:
+            print(total)
+            strength = 0.0
+        if fourth % 400 == 0:
+            print(total)
+            torch.save(total, "checkpoint.pt")
+    assert [text.split("`")[1] for text in loop.warnings] == ["second", "third", "fourth"]
+
+
 def make_schedule():
     weight = torch.nn.Parameter(torch.ones(1))
     return weight, torch.optim.lr_scheduler.LambdaLR(torch.optim.SGD([weight], 1.0), lambda step: 1 - step / 1000)
