@@ -95,14 +95,16 @@ def train_plain(model, data, settings, options):
         else:
             engine.backward(engine(**batch)["loss"])
             engine.step()
-        if number == 22 and settings["evaluate"]:
-            check_global_model(session, model)
+        if settings["evaluate"]:  # a test of `number` here would keep a shared job on one machine
+            check_global_model(session, model, number)
     steps = session.global_step
     session.close()
     return steps, optimizer.param_groups[0]["lr"]
 
 
-def check_global_model(session, model):
+def check_global_model(session, model, batches):
+    if batches != 22:
+        return
     own = describe(model)
     with session.global_model():
         merged = describe(model)
