@@ -1,6 +1,7 @@
 """``--resume`` finishes the jobs that ``gradientmail run --on`` and ``on=`` of released commits began."""
 
 import json
+import os
 import shutil
 
 import pytest
@@ -8,6 +9,17 @@ from safetensors.numpy import load_file
 
 from tests.released import hosted_jobs
 from tests.released.stored_runs import HOSTED_JOBS, export, unpack
+
+SLOWER_STEPS = """
+import os, sys, time
+usual_sleep = time.sleep
+def sleep(seconds):
+    usual_sleep(seconds)
+    for _ in range(40 * (sys._getframe(1).f_code.co_name == "forward")):
+        usual_sleep(0.1 * os.path.exists("slow"))
+time.sleep = sleep
+"""
+"""A job that continues waits for no host, and the stored script alone would end it before a busy host has started."""
 
 
 @pytest.mark.parametrize(("commit", "case"), HOSTED_JOBS)
@@ -20,7 +32,11 @@ def test_stored_job_is_finished_with_a_host(commit, case, lab, tmp_path):
     user = hosted_jobs.make_user(lab, case)
     shutil.copytree(packed, user.project / hosted_jobs.PACKED[case])
 
-    command = hosted_jobs.start(user, case, GRADIENTMAIL_RESUME="1")
+    (startup := tmp_path / "startup").mkdir()
+    (startup / "sitecustomize.py").write_text(SLOWER_STEPS)
+    path = os.pathsep.join(filter(None, [str(startup), os.environ.get("PYTHONPATH")]))
+
+    command = hosted_jobs.start(user, case, GRADIENTMAIL_RESUME="1", PYTHONPATH=path)
     command.wait_for("gpu: has joined")
     user.let_go(None, "gpu")
     output = command.finish()
