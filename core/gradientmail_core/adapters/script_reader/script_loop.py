@@ -201,18 +201,22 @@ def _find_deciding_names(loop: ast.AST) -> Iterator[ast.Name]:
 
 
 def _only_logs(body: Sequence[ast.stmt], loop: ast.AST) -> bool:
-    """Return whether each line of ``body`` logs, or resets a sum of the ``loop`` that it has logged."""
+    """Return whether each line of ``body`` logs, or resets a sum that the ``loop`` reads only in these lines."""
     if len(body) == 1 and not _name_calls(body[0]).isdisjoint(_LOGGING):  # it may be under `if is_main:`
         return True
-    logs = [line for line in body if isinstance(line, ast.Expr) and _name_calls(line) & {*_LOGGING, "write"}]
-    logged = {part.id for line in logs for part in ast.walk(line) if isinstance(part, ast.Name)}
-    sums = {ast.unparse(part.target) for part in ast.walk(loop) if isinstance(part, ast.AugAssign)}
+    in_body = {part for line in body for part in ast.walk(line)}
+    outside = [part for part in ast.walk(loop) if part not in in_body]
+    sums = {ast.unparse(part.target) for part in outside if isinstance(part, ast.AugAssign)}
+    read = {part.id for part in outside if isinstance(part, ast.Name) and isinstance(part.ctx, ast.Load)}
+    logged = {part.id for part in in_body if isinstance(part, ast.Name) and isinstance(part.ctx, ast.Load)}
 
     def is_harmless(line: ast.stmt) -> bool:
         match line:
             case ast.Assign(targets=[ast.Name(id=name)], value=ast.Constant(value=0)):
-                return name in logged & sums
-        return line in logs
+                return name in (logged & sums) - read
+            case ast.Expr(value=ast.Call(func=function)):
+                return ast.unparse(function).rpartition(".")[2] in (*_LOGGING, "write")
+        return False
 
     return all(map(is_harmless, body))
 

@@ -280,29 +280,33 @@ def test_loop_may_count_to_accumulate_and_to_print():
 
 
 def test_loop_may_reset_the_sum_that_it_has_logged_but_nothing_else():
-    loader, total, weight, strength = [1.0], 0.0, 1.0, 1.0
-    first = second = third = fourth = 0
+    loader, total, weight, strength = [torch.ones(())], 0.0, 1.0, 1.0
+    logs = switches = cycles = saves = regularizes = 0
     for loss in loader:
         loop = read_loop(sys._getframe(), loader)
         total += loss * weight * strength
         strength += 0.1
-        first += 1  # noqa: SIM113  # as scripts have it
-        second += 1  # noqa: SIM113
-        third += 1  # noqa: SIM113
-        fourth += 1  # noqa: SIM113
-        if first % 400 == 0:
+        logs += 1  # noqa: SIM113  # as scripts have it
+        switches += 1  # noqa: SIM113
+        cycles += 1  # noqa: SIM113
+        saves += 1  # noqa: SIM113
+        regularizes += 1  # noqa: SIM113
+        if logs % 400 == 0:
             sys.stdout.write(f"loss {total / 400}")
             total = 0.0
-        if second == 400:
+        if switches == 400:
             print(weight)
             weight = 0.0
-        if third % 400 == 0:
-            print(total)
+        if cycles % 400 == 0:
+            print(strength)
             strength = 0.0
-        if fourth % 400 == 0:
-            print(total)
-            torch.save(total, "checkpoint.pt")
-    assert [text.split("`")[1] for text in loop.warnings] == ["second", "third", "fourth"]
+        if saves % 400 == 0:
+            print(loss)
+            torch.save(loss, "checkpoint.pt")
+        if regularizes % 400 == 0:
+            print(loss)
+            loss.log().backward()
+    assert [text.split("`")[1] for text in loop.warnings] == ["switches", "cycles", "saves", "regularizes"]
 
 
 def make_schedule():
