@@ -79,11 +79,17 @@ class Job:
         return [self.wait(name) for name in nodes]
 
     def start_fleet(self, **nodes: Mapping[str, Any]) -> None:
-        """Start a process for each node. Those without ``joins_after`` wait for each other."""
+        """Start a process for each node. Those without ``joins_after`` wait for each other.
+
+        A late node for which another one slows down also gets ``min_nodes``. Without that, it would take over the last
+        steps of that node if it is still known as slow, and some samples would be trained twice.
+        """
         first = [name for name, own in nodes.items() if "joins_after" not in own]
+        awaited = {own.get("is_slow_without") for own in nodes.values()}
         for name, own in nodes.items():
             founders = first if name in first else [name]
-            defaults = {"min_nodes": len(founders), "founders": founders, "batch_seconds": BATCH_SECONDS}
+            min_nodes = max(len(founders), 2 if name in awaited else 1)
+            defaults = {"min_nodes": min_nodes, "founders": founders, "batch_seconds": BATCH_SECONDS}
             self.start(name, **{**defaults, **self._common, **own})
 
     def start(self, name: str, **options: Any) -> None:
