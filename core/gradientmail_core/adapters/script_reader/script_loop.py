@@ -17,7 +17,7 @@ from gradientmail_core.adapters.script_reader.loop_average import LoopAverage, f
 from gradientmail_core.adapters.script_reader.source import parse_code
 from gradientmail_core.adapters.script_reader.step_condition import STEP, ConditionReader, StepCondition
 
-_LOGGING: Final = ("print", "info", "log")
+_LOGGING: Final = ("print", "write", "log", "info", "debug", "add_scalar", "set_postfix", "set_description")
 _SEE_ALL_STEPS: Final = "Put the forward and backward pass under `if loader.is_mine:`, and the loop sees all batches."
 
 
@@ -194,7 +194,7 @@ def _find_deciding_names(loop: ast.AST) -> Iterator[ast.Name]:
     for node in ast.walk(loop):
         if isinstance(node, ast.If | ast.While):
             accumulates = any("step" in _name_calls(line) for line in node.body) and "%" in ast.unparse(node.test)
-            if not accumulates and not _only_logs(node.body, loop):
+            if not accumulates and not _only_logs([*node.body, *node.orelse], loop):
                 yield from (part for part in ast.walk(node.test) if isinstance(part, ast.Name))
         elif isinstance(node, ast.Assign) and ast.unparse(node.targets[0]).endswith(("lr", "['lr']")):
             yield from (part for part in ast.walk(node.value) if isinstance(part, ast.Name))
@@ -202,8 +202,6 @@ def _find_deciding_names(loop: ast.AST) -> Iterator[ast.Name]:
 
 def _only_logs(body: Sequence[ast.stmt], loop: ast.AST) -> bool:
     """Return whether each line of ``body`` logs, or resets a sum that the ``loop`` reads only in these lines."""
-    if len(body) == 1 and not _name_calls(body[0]).isdisjoint(_LOGGING):  # it may be under `if is_main:`
-        return True
     in_body = {part for line in body for part in ast.walk(line)}
     outside = [part for part in ast.walk(loop) if part not in in_body]
     sums = {ast.unparse(part.target) for part in outside if isinstance(part, ast.AugAssign)}
@@ -212,10 +210,12 @@ def _only_logs(body: Sequence[ast.stmt], loop: ast.AST) -> bool:
 
     def is_harmless(line: ast.stmt) -> bool:
         match line:
+            case ast.If():  # such as `if is_main:`
+                return all(map(is_harmless, [*line.body, *line.orelse]))
             case ast.Assign(targets=[ast.Name(id=name)], value=ast.Constant(value=0)):
                 return name in (logged & sums) - read
             case ast.Expr(value=ast.Call(func=function)):
-                return ast.unparse(function).rpartition(".")[2] in (*_LOGGING, "write")
+                return ast.unparse(function).rpartition(".")[2] in _LOGGING
         return False
 
     return all(map(is_harmless, body))

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from tqdm import tqdm
 
 from gradientmail_core.adapters import instances
 from gradientmail_core.adapters.script_reader.missed_steps import (
@@ -307,6 +308,32 @@ def test_loop_may_reset_the_sum_that_it_has_logged_but_nothing_else():
             print(loss)
             loss.log().backward()
     assert [text.split("`")[1] for text in loop.warnings] == ["switches", "cycles", "saves", "regularizes"]
+
+
+def test_log_call_hides_nothing_beside_it():
+    loader, bar, is_main = [torch.ones(())], tqdm(disable=True), True
+    logs = penalizes = saves = alternates = 0
+    for loss in loader:
+        loop = read_loop(sys._getframe(), loader)
+        logs += 1  # noqa: SIM113  # as scripts have it
+        penalizes += 1  # noqa: SIM113
+        saves += 1  # noqa: SIM113
+        alternates += 1  # noqa: SIM113
+        if logs % 400 == 0:  # noqa: SIM102
+            if is_main:
+                print(loss)
+                bar.set_postfix(loss=loss)
+        if penalizes > 400:
+            loss += loss.log()
+        if saves % 400 == 0:  # noqa: SIM102
+            if is_main:
+                print("saving")
+                torch.save(loss, "checkpoint.pt")
+        if alternates < 400:
+            print("warming up")
+        else:
+            loss *= 2
+    assert [text.split("`")[1] for text in loop.warnings] == ["penalizes", "saves", "alternates"]
 
 
 def make_schedule():
