@@ -67,7 +67,8 @@ class TestSigkillAndLateJoin:
     @pytest.fixture(scope="class")
     @staticmethod
     def nodes(shared_job):
-        shared_job.configure(epochs=1, samples=160, lease=3.0)
+        # A node that stands still for half of so short a lease counts as silent, and its steps may be trained twice.
+        shared_job.configure(epochs=1, samples=160, lease=6.0)
         return shared_job.run_fleet(
             killed={"trouble": "crash", "trouble_after": 8, "batch_seconds": 0.2},
             a={"is_slow_without": "late"},
