@@ -35,7 +35,8 @@ def train(folder, **settings):
     nodes = []
     for name in "ab":
         with (folder / f"{name}.log").open("w") as log:
-            command = ["-m", "tests.zero.training", str(folder), name, json.dumps(settings)]
+            # A folder that a command names counts by its content, so it mustn't be the one with the growing logs.
+            command = ["-m", "tests.zero.training", str(folder / "run"), name, json.dumps(settings)]
             nodes.append(ForkedPython(command, cwd=ROOT, env=os.environ | ENVIRONMENT, stdout=log, stderr=log, ranks=2))
     try:
         while None in (codes := [node.poll() for node in nodes]) and not any(codes):

@@ -1,6 +1,6 @@
 """One rank of a node that trains a small classifier with DeepSpeed on the CPU, or with DDP if the stage is None.
 
-python -m tests.zero.training FOLDER NODE SETTINGS
+python -m tests.zero.training MAILBOX NODE SETTINGS
 """
 
 import hashlib
@@ -236,13 +236,13 @@ def describe(model):
     return {"masters": TorchModel(model).fingerprint, "weights": digest, "loss": loss}
 
 
-def main(folder, node, settings):
+def main(mailbox, node, settings):
     sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # it would be compiled first
     torch.manual_seed(0)
     model = Classifier()
     if node == "b":  # it joins second, so it must get the other node's weights
         nn.init.normal_(model.head.weight, std=5.0)
-        while not Path(folder, "run", MANIFEST).exists():
+        while not Path(mailbox, MANIFEST).exists():
             time.sleep(0.05)
     # With split_work, the last step has fewer batches.
     samples = 2 * BATCH * (ACCUMULATE * STEPS - settings["short"])
@@ -251,11 +251,11 @@ def main(folder, node, settings):
     algorithm = DiLoCo(
         sync_every=4, fragments=3, **({} if settings["split"] else {"overlap_steps": 0, "quorum_size": 2})
     )
-    options = {"mailbox": f"{folder}/run", "algorithm": algorithm, "node": node, "min_nodes": 2, "callbacks": []}
+    options = {"mailbox": mailbox, "algorithm": algorithm, "node": node, "min_nodes": 2, "callbacks": []}
     train = globals()[f"train_{settings['loop']}"]
     steps, rate = train(model, data, settings, options | {"split_work": settings["split"]})
     result = describe(model) | {"steps": steps, "rate": rate, "seen": model.seen}
-    Path(folder, f"{node}-{os.environ['RANK']}.json").write_text(json.dumps(result))
+    Path(mailbox).with_name(f"{node}-{os.environ['RANK']}.json").write_text(json.dumps(result))
 
 
 if __name__ == "__main__":
