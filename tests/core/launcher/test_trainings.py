@@ -139,6 +139,8 @@ def test_job_continues_after_the_checkpoint_of_one_machine(tmp_path, trainer, sa
     assert [get_weights(one.finish()) for one in machines] == [[stock.end["weights"]]] * 2
     kept = "".join(one.log.read_text().rpartition("another machine's checkpoint")[2] for one in machines)
     assert Counter(map(int, re.findall(r"batch \[(\d+)", kept))) == count_samples(stock.select_batches(saved))
+    late = Process(tmp_path / "late", trainer, variables=RESUME).finish()
+    assert (count_steps(late), get_weights(late)) == ([0], [stock.end["weights"]])
 
 
 @pytest.mark.soak

@@ -179,7 +179,10 @@ class RunFinder:
             records = [record for record in log.records if record.training == own.training]
             measure = partial(measure_detail, own.identity)
             stored = max(reversed(records), key=measure)
-            if measure(own) > measure(stored) or (self._wishes.continues_previous and read_lead().is_own):
+            # Otherwise a start without the checkpoint would doubt that the finished model is its own.
+            is_first_fresh = not own.identity.is_resumed and all(record.identity.is_resumed for record in records)
+            is_new_start = self._wishes.continues_previous or is_first_fresh
+            if measure(own) > measure(stored) or (is_new_start and read_lead().is_own):
                 log.append_again(_describe_again(own, stored))
             elif _must_become_current(log, own.training):
                 log.append_again(stored)
