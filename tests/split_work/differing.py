@@ -21,6 +21,7 @@ from gradientmail_lightning import GradientMailStrategy
 STEPS = 40
 DEFAULTS = {"plugin": "lightning", "min_nodes": 2, "smoothing": 0.0, "weight": 0.1, "masked": 0, "decay": 0.0}
 DEFAULTS |= {"loss": "plain", "dtype": "float32", "state": "", "comes_after": 0, "stops_at": -1, "has_run": True}
+DEFAULTS |= {"stays_in": -1}
 options = SimpleNamespace()
 passes = []
 
@@ -63,6 +64,8 @@ class Net(nn.Module):
         Path(f"{options.name}.step").write_text(f"{step}\n")
         if step == options.stops_at:
             signal.raise_signal(signal.SIGINT)
+        while step == options.stays_in and not Path("b.pt").exists():
+            time.sleep(0.02)
         # The first node leaves steps for the second, until that has trained one or has ended.
         is_awaited = options.name == "a" and options.has_run and not Path("b.seen").exists()
         time.sleep(0.4 if is_awaited and options.stops_at < 0 else 0.02)

@@ -116,6 +116,14 @@ def test_state_that_cannot_be_shared_leaves_the_job_to_one_machine(tmp_path, sta
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("step", [2, STEPS - 1])
+def test_machine_that_stays_tells_the_reason_of_one_that_came_and_left_within_a_step(tmp_path, step):
+    first, second = run_late(tmp_path, {"comes_after": step}, state="bank", stays_in=step)
+    assert (first.code, first.calls, second.calls) == (0, STEPS, 0), first.output + second.output
+    assert first.output.count("results of earlier batches") == 1, first.output
+
+
+@pytest.mark.long
 def test_of_two_machines_that_begin_together_one_keeps_its_bank(tmp_path):
     nodes = run(tmp_path, a={"state": "bank"}, b={"state": "bank"})
     assert sorted((node.code, node.calls) for node in nodes) == [(0, STEPS), (1, 0)]

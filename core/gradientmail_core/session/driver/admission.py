@@ -42,6 +42,7 @@ class Admission:
         """Why only one machine may train this job; empty if all may."""
         self._is_first_stage = True
         self._is_open = False
+        self._has_met_others = False
         self._proof: StepProof | None = None
         self._owes_trial = False
         """Whether a machine that comes will wait for this one's trial step."""
@@ -97,8 +98,17 @@ class Admission:
         """Between two steps of a node that has met another one, make the trial step that this one waits for."""
         if self._owes_trial and self._has_company():
             self._make_trial(waits=False)
+        elif not self._has_met_others and not self._has_company():
+            self.tell_reason_of_others()
+        self._has_met_others = True
         if self._reason and self._is_open:
             self._leave_to_elder()
+
+    def tell_reason_of_others(self) -> None:
+        """If this node has trained alone, tell why another one has left the job to it, before they could meet."""
+        if self._is_open and not self._reason and not self._data.has_jumped:
+            self._look_up_reason()
+            self._tell_reason()
 
     def close(self) -> None:
         """At the job's end, stop checking, and drop the references to the trainer."""
@@ -123,7 +133,11 @@ class Admission:
         """Store the reason to train alone, and tell the user. Raises unless this node is the one that trains."""
         self._data.agree(self._data.edition + ALONE, self._reason)
         self._leave_to_elder()
-        self._on_leader(lambda _: logger.warning("GradientMail: One machine trains this job. %s", self._reason))
+        self._tell_reason()
+
+    def _tell_reason(self) -> None:
+        if self._reason:
+            self._on_leader(lambda _: logger.warning("GradientMail: One machine trains this job. %s", self._reason))
 
     def _look_up_reason(self) -> None:
         """Take over the reason to train alone that another node has stored, if there is one."""

@@ -405,6 +405,7 @@ class Driver:
                 return self._pending_work
             self._pending_work = Work(self._ask(SessionJob.wait_for_work))
             if self._pending_work is Work.FINISH:
+                self.admission.tell_reason_of_others()
                 self.admission.close()
                 self._load_buffers(lambda leader: leader.buffers.agree(self.stop_step or self.job.steps))
                 self._guard_files_if_idle()
