@@ -42,7 +42,7 @@ class ScriptObject:
 
     def __init__(self, name: str, value: object, model: object) -> None:
         self.name = name
-        self._value = value
+        self.value = value
         self._model = model
         if isinstance(value, type) or not (_is_read_whole(value) or any(_list_attributes(value, model))):
             raise ConfigurationError(
@@ -53,7 +53,7 @@ class ScriptObject:
     def pack(self) -> Packed:
         """Return a copy of the object's state. Raises :class:`ConfigurationError` if that can't be stored."""
         try:
-            return pack(_read(self._value, self._model), self._list_model_tensors())
+            return pack(_read(self.value, self._model), self._list_model_tensors())
         except (ValueError, RecursionError) as error:
             raise ConfigurationError(
                 f"The run can't keep {self.name}: {error}.",
@@ -75,7 +75,7 @@ class ScriptObject:
         model_tensors = self._list_model_tensors()
         state = unpack(packed, model_tensors, note_gpu)
         try:
-            _Writer(self._model, model_tensors, on_gpu).write(self._value, state)
+            _Writer(self._model, model_tensors, on_gpu).write(self.value, state)
         except (TypeError, LookupError, RuntimeError, AttributeError) as error:
             raise ValueError(f"{type(error).__name__}: {error!s:.200}") from error
 
@@ -89,7 +89,7 @@ class ScriptObject:
         shapes = {tensor.shape for tensor in trained}
         addresses = {tensor.data_ptr() for tensor in trained}
         tensors: list[Any] = []
-        map_tensors(_read(self._value, self._model), tensors.append)
+        map_tensors(_read(self.value, self._model), tensors.append)
         copies = [
             tensor
             for tensor in filter(is_torch_tensor, tensors)

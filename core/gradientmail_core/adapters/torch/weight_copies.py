@@ -16,6 +16,7 @@ from gradientmail_core.adapters.torch.shards import is_dtensor, local_shard
 
 _MAX_DEPTH: Final = 3  # as in callback.averages[0].shadow
 _MAX_CONTAINER_LENGTH: Final = 16  # a longer list of objects is data
+_MAX_TENSORS: Final = 50_000  # a longer list of tensors or numbers is data
 _PROBED_TENSORS: Final = 8  # a few tensors may get no gradient, but each look waits for the GPU
 _FRAMEWORKS: Final = ("torch", "transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning")
 """Objects of these packages aren't searched: their copies, such as master weights, aren't the script's."""
@@ -44,7 +45,7 @@ class WeightCopy:
 
     def has_changed(self) -> bool:
         """Return whether the copy's values have changed since it was found. Another dtype or device is no change."""
-        tensors = self._find_tensors()
+        tensors = self.find_tensors()
         return any(
             probe(tensors[index]) != _round_to(self.probes[index], tensors[index].dtype)
             for index in tensors.keys() & self.probes
@@ -55,7 +56,7 @@ class WeightCopy:
 
         A copy that the script has just made again, as of a best model, isn't outdated.
         """
-        tensors = self._find_tensors()
+        tensors = self.find_tensors()
         now = {index: probe(tensors[index]) for index in tensors.keys() & self.probes & self.sources.keys()}
         to_first = sum(math.dist(values, self.probes[index]) for index, values in now.items())
         to_model = sum(math.dist(values, probe(local_shard(self.sources[index]))) for index, values in now.items())
@@ -64,11 +65,11 @@ class WeightCopy:
     @torch.no_grad()
     def renew(self) -> None:
         """Overwrite the copy with the model's current weights."""
-        tensors = self._find_tensors()
+        tensors = self.find_tensors()
         for index in tensors.keys() & self.sources:
             overwrite(tensors[index], local_shard(self.sources[index]))
 
-    def _find_tensors(self) -> dict[int, Tensor]:
+    def find_tensors(self) -> dict[int, Tensor]:
         """Return the copy's current tensors by their index, except those with another shape than their source."""
         holder = self.root
         for name in self.path:
@@ -105,7 +106,7 @@ class CopySearch:
         addresses = {shard.data_ptr() for shard in shards}
         probes = [probe(shard) for shard in shards]
         for root in roots:
-            for path, held in _find_holders(root, (), addresses):
+            for path, held in find_holders(root, (), addresses):
                 # An "index" counts the holder's tensors, and a "number" those of the model.
                 flat_numbers = _match_vector(held, shards, probes)
                 is_flat = bool(flat_numbers)
@@ -202,7 +203,7 @@ def _match_tensors(
     return matches
 
 
-def _find_holders(
+def find_holders(
     holder: object, path: tuple[object, ...], addresses: set[int]
 ) -> Iterator[tuple[tuple[object, ...], list[Tensor]]]:
     """Search an object recursively for modules, containers and single tensors that share no memory with the model.
@@ -220,7 +221,7 @@ def _find_holders(
         yield path, tensors
     elif len(path) < _MAX_DEPTH:
         for name, part in _list_parts(holder).items():
-            yield from _find_holders(part, (*path, name), addresses)
+            yield from find_holders(part, (*path, name), addresses)
 
 
 def _list_parts(holder: object) -> Mapping[Any, object]:
@@ -232,10 +233,10 @@ def _list_parts(holder: object) -> Mapping[Any, object]:
     if isinstance(holder, nn.Module):
         attributes = {name: value for name, value in vars(holder).items() if name not in ("_modules", "_parameters")}
         return attributes | holder._modules
-    if isinstance(holder, dict | list | tuple):
-        if len(holder) > _MAX_CONTAINER_LENGTH:
-            return {}
-        return holder if isinstance(holder, dict) else dict(enumerate(holder))
+    if isinstance(holder, dict):  # a subclass may import modules for its items, as transformers' mappings do
+        return dict(dict.items(holder)) if dict.__len__(holder) <= _MAX_CONTAINER_LENGTH else {}
+    if isinstance(holder, list | tuple):
+        return dict(enumerate(holder)) if len(holder) <= _MAX_CONTAINER_LENGTH else {}
     package = str(type(holder).__module__).partition(".")[0]
     if package in _FRAMEWORKS or package.startswith("gradientmail_") or isinstance(holder, ModuleType | type):
         return {}
@@ -252,9 +253,9 @@ def _list_tensors(holder: object) -> list[Tensor]:
         values = (
             tensor for part in holder.modules() for tensor in (*part._parameters.values(), *part._buffers.values())
         )
-    elif isinstance(holder, dict):
-        values = holder.values()
-    elif isinstance(holder, list | tuple):
+    elif isinstance(holder, dict) and dict.__len__(holder) <= _MAX_TENSORS:
+        values = dict.values(holder)
+    elif isinstance(holder, list | tuple) and len(holder) <= _MAX_TENSORS:
         values = holder
     return [value for value in map(_view_array, values) if _is_plain(value)]
 

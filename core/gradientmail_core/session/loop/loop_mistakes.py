@@ -1,52 +1,70 @@
 """Tells the user what a hand-written loop does wrong when machines share its steps."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from gradientmail_core.adapters.script_reader.script_loop import ScriptLoop
 from gradientmail_core.events import logger
-from gradientmail_core.session.driver.admission import Admission
+from gradientmail_core.session.driver.driver import Driver
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch.acting_watch import ActingWatch
+    from gradientmail_core.adapters.torch.forgotten_averages import ForgottenAverages
 
 
 class LoopMistakes:
     """Gives each warning once, after the step that shows whether it holds.
 
     Args:
-        drawing_model: The trained module if the loop draws its data itself, and otherwise None.
+        model: The trained module.
+        draws_data: Whether the loop draws its data itself.
     """
 
-    def __init__(self, drawing_model: Any) -> None:
+    def __init__(self, driver: Driver, model: Any, *, draws_data: bool) -> None:
+        self._driver = driver
+        self._model = model if hasattr(model, "register_forward_pre_hook") else None  # PyTorch may be missing
         self._script: ScriptLoop | None = None
         self._acting: ActingWatch | None = None
-        if hasattr(drawing_model, "register_forward_pre_hook"):  # the core has to work without PyTorch
+        self._averages: ForgottenAverages | None = None
+        if self._model is not None and draws_data:
             from gradientmail_core.adapters.torch import acting_watch
 
-            self._acting = acting_watch.ActingWatch(drawing_model)
+            self._acting = acting_watch.ActingWatch(model)
 
-    def note_source(self, script: ScriptLoop) -> None:
-        """Keep the findings in the loop's source until its first step is over."""
+    def note_source(self, script: ScriptLoop, frame: FrameType | None, handed_over: Iterable[object]) -> None:
+        """Keep the findings in the loop's source until its first step is over, and search its variables for averages.
+
+        Args:
+            frame: The frame that runs the loop.
+            handed_over: The objects of ``split(state=...)``.
+        """
         self._script = script
+        if self._model is not None and frame is not None:
+            from gradientmail_core.adapters.torch import forgotten_averages
+
+            known = [*handed_over, *(average.average for average in script.averages)]
+            averages = forgotten_averages.ForgottenAverages(self._model, {**frame.f_globals, **frame.f_locals}, known)
+            self._averages = averages if self._driver.state.ask_leader(averages.__bool__) else None
 
     @contextmanager
     def watch_step(self) -> Iterator[None]:
         """Enclose one of this machine's steps."""
-        if self._acting is None:
-            yield
-            return
-        with self._acting.step():
+        with ExitStack() as watches:
+            for watch in (self._acting, self._averages):
+                if watch is not None:
+                    watches.enter_context(watch.step())
             yield
 
-    def warn(self, admission: Admission, *, sees_all_steps: bool, has_missed_epochs: bool) -> None:
+    def warn(self, *, sees_all_steps: bool, has_missed_epochs: bool) -> None:
         """After a step, give the warnings that are due, and leave a loop that can't be shared to one machine.
 
         Args:
             sees_all_steps: Whether the loop asks ``is_mine``, which makes its sums and indices right.
             has_missed_epochs: Whether this machine has joined after the job's first epoch.
         """
+        admission = self._driver.admission
         script = self._script
         self._script = None
         if script is not None:
@@ -60,4 +78,12 @@ class LoopMistakes:
             admission.keep_alone(
                 "The loop runs its model before it trains, on other inputs. If it makes its data in this way, as DQN "
                 "does, each machine would have its own memory, exploration and scores."
+            )
+        averages = self._averages
+        if averages is not None and averages.is_due and (name := self._driver.state.ask_leader(lambda: averages.found)):
+            self._averages = None
+            admission.keep_alone(
+                f"`{name}` holds a moving average of the weights. On a further machine it would lack steps, or begin "
+                "with other weights. To share the job, give the average to split() in state=, and update it outside of "
+                "`if loader.is_mine:`."
             )

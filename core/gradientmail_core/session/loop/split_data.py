@@ -5,6 +5,8 @@ Special cases (Your own loop):
 * A loop that never asks ``is_mine`` gets only the batches that it trains. It must divide its sums by
   ``loader.batches_seen``, accumulate by ``loader.ends_step``, and take its step from ``loader.position``. Of its moving
   averages, only PyTorch's ``AveragedModel`` and diffusers' ``EMAModel`` get updates for other machines' steps.
+* Any other moving average outside of ``state=`` keeps the job on one machine. It is noticed if it is a PyTorch model's,
+  if the loop's variables hold its tensors when the loop begins, and if it moves among the batches.
 * The index of ``enumerate`` isn't the batch's own. Look up cached data with ``loader.batch_index``. Batches near an
   epoch's border may be trained in the next or the previous one.
 * Between two epochs, ``for batch in loader`` reads all the data, so that you can score it.
@@ -143,7 +145,7 @@ class SplitData(Generic[T]):
         self._files = EarlierFiles()
         weakref.finalize(self, self._files.release)
         self._has_inspected_source = False
-        self._mistakes = LoopMistakes(find_module(adapter) if isinstance(data, range) else None)
+        self._mistakes = LoopMistakes(self._driver, find_module(adapter), draws_data=isinstance(data, range))
         self._leftover_update = LeftoverUpdate()
         self._agreed_step = 0
         self._agreed_count = 0
@@ -588,7 +590,7 @@ class SplitData(Generic[T]):
                     yield from loop.train(turn)
                 self._finish_step()
                 is_late = self._merged_at_join - self._start_step >= self._epoch_steps
-                self._mistakes.warn(driver.admission, sees_all_steps=loop.others.is_wanted, has_missed_epochs=is_late)
+                self._mistakes.warn(sees_all_steps=loop.others.is_wanted, has_missed_epochs=is_late)
             # Even an epoch that the others have finished gets a step, because loops divide by their number of steps.
             may_end = loop.batches_seen > 0 and self._epoch_number < self._epoch_count
             is_epoch_over = may_end and self._epoch_end <= driver.position < self.steps
@@ -745,11 +747,10 @@ class SplitData(Generic[T]):
                 "on every machine."
             )
 
-        self._mistakes.note_source(script)
+        frame = find_loop_frame(sys._getframe(1))
+        self._mistakes.note_source(script, frame, [script_object.value for script_object in self._objects])
         warnings: list[str] = []
-        if self._outputs is None:
-            frame = find_loop_frame(sys._getframe(1))
-            if frame is not None:
-                self._on_leader(lambda _: warnings.extend(find_output_warnings(frame)))
+        if self._outputs is None and frame is not None:
+            self._on_leader(lambda _: warnings.extend(find_output_warnings(frame)))
         for text in warnings:
             logger.warning("GradientMail: %s", text)
