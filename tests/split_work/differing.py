@@ -68,7 +68,8 @@ class Net(nn.Module):
             time.sleep(0.02)
         # The first node leaves steps for the second, until that has trained one or has ended.
         is_awaited = options.name == "a" and options.has_run and not Path("b.seen").exists()
-        time.sleep(0.4 if is_awaited and options.stops_at < 0 else 0.02)
+        pause = 0.4 if step < STEPS // 2 else 2.0  # on a busy machine, the second one may need long to start
+        time.sleep(pause if is_awaited and max(options.stops_at, options.stays_in) < 0 else 0.02)
         Path(f"{options.name}.seen").touch()
 
 
