@@ -3,13 +3,17 @@
 import copy
 import math
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 
 from gradientmail_core import ConfigurationError
+from gradientmail_core.adapters.objects.script_object import list_script_objects
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.job.script_weights import ObjectStore
+from gradientmail_core.session.loop.average_lag import WATCHED_STEPS, AverageLag
+from gradientmail_core.session.loop.loop_objects import LoopObjects
 from tests.core.launcher.commands import finish, fork
 from tests.split_work.test_loop_lines import Machine
 from tests.split_work.test_other_steps import run_pair
@@ -139,9 +143,31 @@ def test_average_that_moves_only_in_own_steps_leaves_the_job_to_one_machine(tmp_
             machine.step(loader)
             average.update(machine.model)
 
-    with pytest.raises(RunMismatch, match=r"only one can. state\[0\] \(Average\) changes only in this machine's steps"):
-        run_pair(tmp_path, loop)
+    machines = [Machine(tmp_path, disk, min_nodes=2) for disk in "ab"]
+    with ThreadPoolExecutor(2) as pool:  # it waits for the one that stays, which would log in the next test
+        ends = [pool.submit(machine.run, loop) for machine in machines]
+    (error,) = filter(None, (end.exception() for end in ends))
+    assert isinstance(error, RunMismatch)
+    assert "only one can. state[0] (Average) changes only in this machine's steps" in str(error)
     assert "Stopper" not in caplog.text
+
+
+@pytest.mark.parametrize("moves_in_all_steps", [True, False])
+def test_lag_is_judged_only_by_steps_that_were_watched(moves_in_all_steps):
+    """A slow or late machine may find a long gap before the first step in which it looks at the average."""
+    model = torch.nn.Linear(1, 1)
+    average = Average()
+    lag = AverageLag(LoopObjects(None, list_script_objects([average], model), None))
+    lag.begin_own_step(3 * WATCHED_STEPS)
+    average.update(model)
+    lag.finish_own_step()
+    assert not lag.judge()
+
+    for _ in range(WATCHED_STEPS):
+        with lag.other_steps(1):
+            if moves_in_all_steps:
+                average.update(model)
+    assert bool(lag.judge()) != moves_in_all_steps
 
 
 @pytest.mark.parametrize("fault", ["damaged", "never uploaded"])

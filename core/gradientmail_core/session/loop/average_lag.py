@@ -19,7 +19,8 @@ class AverageLag:
 
     def __init__(self, objects: LoopObjects) -> None:
         self._objects = objects
-        self._other_steps = 0
+        self._watched_steps = 0
+        """The steps of other machines since an object was seen to move in one of this machine."""
         self._chances = 0
         """The steps of this machine that have followed a step of another one."""
         self._before: dict[str, object] = {}
@@ -29,7 +30,6 @@ class AverageLag:
 
     def begin_own_step(self, other_steps: int) -> None:
         """Look at the objects before a step of this machine, if ``other_steps`` have come since its last one."""
-        self._other_steps += other_steps
         is_due = bool(other_steps) and not self._is_over
         self._chances += is_due
         # An average may begin to move late, or never. Looking in every 2nd, 4th, 8th ... step then costs nothing.
@@ -41,8 +41,9 @@ class AverageLag:
         self._moved_in_own |= self._find_moved(self._before)
 
     @contextmanager
-    def other_steps(self) -> Iterator[None]:
-        """Enclose what the loop, or the library, does for steps of other machines."""
+    def other_steps(self, count: int) -> Iterator[None]:
+        """Enclose what the loop, or the library, does for steps of other machines. Each is in one ``count`` only."""
+        self._watched_steps += count if self._moved_in_own else 0
         is_in_doubt = not self._is_over and self._moved_in_own - self._moved_in_others
         before = self._objects.probe_weights() if is_in_doubt else {}
         yield
@@ -50,9 +51,7 @@ class AverageLag:
 
     def judge(self) -> str:
         """Once enough steps were watched, return what to do about a lagging average. Otherwise return an empty text."""
-        if self._is_over or not self._moved_in_own:
-            self._other_steps = 0
-        elif self._other_steps >= WATCHED_STEPS:
+        if not self._is_over and self._watched_steps >= WATCHED_STEPS:
             self._is_over = True
             if names := sorted(self._moved_in_own - self._moved_in_others):
                 return (

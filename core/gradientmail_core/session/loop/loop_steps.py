@@ -237,7 +237,7 @@ class LoopSteps:
         self.end_idling()
         if is_trained:
             self._average_lag.finish_own_step()
-            with self._average_lag.other_steps():
+            with self._average_lag.other_steps(0 if self.others.is_wanted else self.followers.count_other_steps()):
                 self.followers.finish_step(self._marks.script.averages)
             self._driver.admission.keep_alone(self._average_lag.judge())
             if not self._has_waited:
@@ -301,7 +301,7 @@ class LoopSteps:
         self._counter.show(step - 1)
         try:
             following = self.followers.other_step(self._marks.script.averages, is_accumulating=self._is_accumulating)
-            with self._average_lag.other_steps(), following:
+            with self._average_lag.other_steps(1), following:
                 yield
         finally:
             self._lagging_step = own_step
