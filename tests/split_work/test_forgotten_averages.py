@@ -108,6 +108,13 @@ def test_late_machine_is_refused_and_the_average_is_that_of_one_machine(tmp_path
     torch.testing.assert_close(shared.state_dict(), alone.state_dict(), atol=1e-3, rtol=0)
 
 
+def test_start_after_the_end_is_told_that_it_lacks_the_average(tmp_path, caplog, monkeypatch):
+    train(tmp_path, *AVERAGES["a module"])
+    monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
+    train(tmp_path, *AVERAGES["a module"], seed=1)
+    assert "use that machine's other files. `kept` holds a moving average" in caplog.text
+
+
 def test_search_loads_nothing_from_a_lazy_mapping(tmp_path):
     class Lazy(dict):
         def items(self):

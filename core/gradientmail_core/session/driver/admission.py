@@ -29,6 +29,7 @@ _LENGTHS: Final = ("steps", "max_steps", "max_epochs")
 _LASTING: Final = ("held_out", "chat_template", "Optuna's trial")
 """The settings that no checkpoint changes."""
 _MAX_REASON_CHARACTERS: Final = 500
+_ONLY_MODEL: Final = "One machine has trained this job. This start gets only the model: use that machine's other files."
 
 
 class Admission:
@@ -69,6 +70,8 @@ class Admission:
         self._is_first_stage = False
         self._is_open = not is_over
         if is_over:
+            if is_compared and isinstance(reason := data.look_up(data.edition + ALONE), str):
+                on_leader(lambda _: logger.warning("GradientMail: %s %s", _ONLY_MODEL, reason[:_MAX_REASON_CHARACTERS]))
             return
         job_batch = data.shape.batch if data.shape else 0
         self._proof = StepProof(on_leader, trial, job_batch) if trial is not None and is_compared else None

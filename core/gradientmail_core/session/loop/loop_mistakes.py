@@ -84,6 +84,6 @@ class LoopMistakes:
             self._averages = None
             admission.keep_alone(
                 f"`{name}` holds a moving average of the weights. On a further machine it would lack steps, or begin "
-                "with other weights. To share the job, give the average to split() in state=, and update it outside of "
-                "`if loader.is_mine:`."
+                "with other weights. To share the job, give the average to split() in state=. Its update belongs "
+                "outside of `if loader.is_mine:`."
             )
