@@ -16,6 +16,7 @@ from typing import Final
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.script_hosts.random_states import RandomStates
 from gradientmail_core.utils.launch_environment import LAUNCHED, RANDOM_FOLDER, RANDOM_STATES
+from gradientmail_core.utils.notebooks import find_shell
 
 _RANK_LAUNCHERS: Final = ("torchrun", "accelerate")
 _RANK_LAUNCHER_MODULES: Final = ("torch.distributed.run", "torch.distributed.launch", "accelerate.commands.launch")
@@ -87,9 +88,7 @@ def _find_own_command() -> list[str]:
     """
     main = sys.modules["__main__"]
     path = getattr(main, "__file__", "")
-    ipython = sys.modules.get("IPython")
-    is_notebook = ipython is not None and ipython.get_ipython() is not None
-    if is_notebook or not os.path.isfile(path):
+    if find_shell() is not None or not os.path.isfile(path):
         raise ConfigurationError(
             "on= sends your script to the hosts, but this code runs in a notebook, a console or `python -c`.",
             "Save it as a file, and start that with `python train.py`. Or leave out on=, and run the same code on "

@@ -3,7 +3,6 @@
 import logging
 import os
 import re
-import sys
 import threading
 import time
 from contextlib import suppress
@@ -49,6 +48,7 @@ from gradientmail_core.events import (
 from gradientmail_core.sinks.base import Sink
 from gradientmail_core.sinks.launched_nodes import has_hosts, is_host_node, is_same_machine, is_summed_up_by_launcher
 from gradientmail_core.utils.launch_environment import LAUNCHED, OWN_FOLDER, REPORT
+from gradientmail_core.utils.notebooks import is_notebook
 from gradientmail_core.utils.terminal import print_message
 
 ANOTHER_TRAINING: Final = "this loop is another training"
@@ -366,5 +366,4 @@ def is_logging_configured() -> bool:
     if logger.handlers:
         return True
     # Some notebooks configure the root logger themselves, and hide everything but warnings.
-    is_notebook = "ipykernel" in sys.modules
-    return bool(logging.getLogger().handlers) and (logger.isEnabledFor(logging.INFO) or not is_notebook)
+    return bool(logging.getLogger().handlers) and (logger.isEnabledFor(logging.INFO) or not is_notebook())

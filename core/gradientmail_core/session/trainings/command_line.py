@@ -20,6 +20,7 @@ from gradientmail_core.protocol.training_records import IN_FILE, POSITIONAL, SCR
 from gradientmail_core.session.trainings import machine_options
 from gradientmail_core.session.trainings.machine_options import BATCH_FACTORS, MAX_OPTIONS, encode_value, is_among
 from gradientmail_core.utils.loaded_files import LOADED_FILES, read_as_loaded
+from gradientmail_core.utils.notebooks import find_kernel
 
 FILE_BYTES: Final = 1 << 20
 """How much of a file goes into the digest of a whole command."""
@@ -36,8 +37,8 @@ def read_command() -> list[str]:
 
     A notebook has no command. Its kernel was started with other words on each machine, and after each restart.
     """
-    kernel = getattr(sys.modules.get("ipykernel.kernelapp"), "IPKernelApp", None)
-    started_with = kernel.instance().argv if kernel is not None and kernel.initialized() else []
+    application = getattr(find_kernel(), "parent", None)
+    started_with = getattr(application, "argv", [])
     if started_with and sys.argv[1 : 1 + len(started_with)] == started_with:  # `%run` puts its script's words there
         return ["notebook", *sys.argv[1 + len(started_with) :]]
     return sys.argv

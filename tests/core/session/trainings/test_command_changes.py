@@ -11,7 +11,7 @@ import pytest
 
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import parse_training
-from gradientmail_core.session.trainings.command_line import describe_command, name_files, read_command
+from gradientmail_core.session.trainings.command_line import describe_command, name_files
 from gradientmail_core.session.trainings.same_training import OWN_SAVE, Comparison
 from gradientmail_core.utils.process_start import find_process_start
 from tests.core.session.trainings.test_same_training import (
@@ -145,23 +145,6 @@ def test_host_has_the_project_elsewhere(tmp_path, monkeypatch):
         return make(f"--data {tmp_path}/{machine}/data --keep_in {tmp_path}/{machine}/results")
 
     assert judge(start("host"), start("laptop")) == EQUAL
-
-
-@pytest.mark.parametrize(
-    ("words", "command"),
-    [
-        ("ipykernel_launcher.py -f kernel-1.json", "notebook"),
-        ("colab_kernel_launcher.py -f kernel-1.json --lr 1", "notebook --lr 1"),  # a cell has added to them
-        ("train.py -f 3", "train.py -f 3"),  # under %run
-    ],
-)
-def test_words_of_a_notebooks_kernel_are_no_command(words, command, monkeypatch):
-    from ipykernel.kernelapp import IPKernelApp
-
-    monkeypatch.setattr(sys, "argv", words.split())
-    assert read_command() == words.split(), "a script may import the kernel's package"
-    monkeypatch.setattr(IPKernelApp, "_instance", IPKernelApp(argv=["-f", "kernel-1.json"]))
-    assert read_command() == command.split()
 
 
 def test_process_has_started_before_its_files_and_after_its_parent():

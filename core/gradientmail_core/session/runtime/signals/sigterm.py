@@ -16,7 +16,6 @@ handlers, or in a notebook, whose kernel would catch the exception and keep runn
 
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +27,7 @@ from gradientmail_core.session.runtime.signals.loader_workers import (
     exit_after_loader_error,
     tolerate_terminated_workers,
 )
+from gradientmail_core.utils.notebooks import is_notebook
 from gradientmail_core.utils.units import parse_seconds
 
 GRACE_SECONDS: Final = 25.0
@@ -133,7 +133,7 @@ class Termination:
             thread, or in a notebook.
         """
         is_free = signal.getsignal(signal.SIGTERM) in (_handle_sigterm, signal.SIG_DFL)
-        if is_free and on_main_thread() and "ipykernel" not in sys.modules:
+        if is_free and on_main_thread() and not is_notebook():
             exit_on_sigterm()
             self._handled_sessions.add(id(session))
         return id(session) in self._handled_sessions

@@ -12,7 +12,6 @@ import json
 import logging
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Mapping
@@ -26,6 +25,7 @@ from typing import Any, Final, Protocol
 from gradientmail_core.membership.lost_objects import MIN_FAILED_READS
 from gradientmail_core.session.runtime.signals.sigterm import GRACE_VARIABLE, TERMINATION, send_sigterm
 from gradientmail_core.utils.limits import check_limit
+from gradientmail_core.utils.notebooks import is_notebook
 from gradientmail_core.utils.units import parse_seconds
 from gradientmail_core.utils.user_text import read_saved_text, read_variable
 
@@ -242,7 +242,7 @@ class Watcher:
         If ``GRADIENTMAIL_GRACE`` is set, the machine counts as one that may be taken away.
         """
         self.expects_preemption |= GRACE_VARIABLE in os.environ
-        if self._thread is not None or "ipykernel" in sys.modules:
+        if self._thread is not None or is_notebook():
             return
         source = find_source(os.environ)
         if source is not None:

@@ -203,6 +203,6 @@ def test_no_handler_on_other_threads_or_in_notebooks(monkeypatch: pytest.MonkeyP
     thread = threading.Thread(target=run_session)
     thread.start()
     thread.join()
-    monkeypatch.setitem(sys.modules, "ipykernel", sigterm)
+    monkeypatch.setattr(sigterm, "is_notebook", lambda: True)
     run_session()
     assert handlers == [signal.SIG_DFL] * 2
