@@ -1,4 +1,4 @@
-"""Only a kernel that runs the code makes a notebook. Each case has its own process, so that no import stays behind."""
+"""Only a kernel that runs the code makes a notebook. The cases run in other processes, so no import stays behind."""
 
 import json
 import subprocess
