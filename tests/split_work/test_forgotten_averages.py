@@ -67,12 +67,19 @@ def train(folder, make, update, *, seed=0, is_before=False, hands_over=False, me
     return kept
 
 
+def fill_in(kept, model, step):
+    for name, now in model.state_dict().items():
+        kept[name] = 0.99 * kept.get(name, now) + 0.01 * now
+
+
 AVERAGES = {
     "a module": (copy.deepcopy, move(0.01)),
     "replaced tensors": (Shadow, Shadow.update),
     "of the first layer": (lambda model: copy.deepcopy(model[0]), move(0.01)),
     "in every 32nd step": (copy.deepcopy, move(0.1, lambda step: step % 32 == 0)),
     "from step 50 on": (copy.deepcopy, move(0.1, lambda step: step >= 50)),
+    "filled by its first update": (lambda model: {}, fill_in),
+    "filled from step 50 on": (lambda model: {}, lambda kept, model, step: step >= 50 and fill_in(kept, model, step)),
     "in a helper": (AveragedModel, lambda kept, model, step: kept.update_parameters(model)),
 }
 OTHER_COPIES = {
@@ -113,6 +120,65 @@ def test_start_after_the_end_is_told_that_it_lacks_the_average(tmp_path, caplog,
     monkeypatch.setenv("GRADIENTMAIL_RESUME", "1")
     train(tmp_path, *AVERAGES["a module"], seed=1)
     assert "use that machine's other files. `kept` holds a moving average" in caplog.text
+
+
+def train_one_epoch(loader, model, optimizer):
+    for rows in loader:
+        if loader.is_mine:
+            optimizer.zero_grad()
+            (model(rows) - rows).square().mean().backward()
+            optimizer.step()
+
+
+def train_epochs(folder, after_epoch, *, epochs, takes_epochs=True, handed_over=None):
+    """The variable belongs to the caller of the function that reads the batches, and gets a new value in each epoch."""
+    model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8))
+    optimizer = torch.optim.SGD(model.parameters(), 0.02, momentum=0.9)
+    kept = handed_over and handed_over(model)
+    with Session(model, mailbox=folder, split_work=True, sigterm=False).attach(optimizer) as run:
+        loader = run.split(list(ROWS[:2]), epochs=epochs, state=[kept] if handed_over else [])
+        for epoch in loader.epochs() if takes_epochs else range(epochs):
+            train_one_epoch(loader, model, optimizer)
+            if epoch >= 0.75 * epochs:
+                kept = after_epoch(kept, model)
+
+
+def average_weights(kept, model):
+    kept = kept or AveragedModel(model)
+    kept.update_parameters(model)
+    return kept
+
+
+@pytest.mark.parametrize("takes_epochs", [False, True])
+@pytest.mark.parametrize("epochs", [16, 100])
+class TestBetweenEpochs:
+    def test_weight_averaging_keeps_the_job_on_one_machine(self, tmp_path, caplog, epochs, takes_epochs):
+        train_epochs(tmp_path, average_weights, epochs=epochs, takes_epochs=takes_epochs)
+        assert caplog.text.count(FOUND) == 1
+
+    def test_best_weights_are_no_average(self, tmp_path, caplog, epochs, takes_epochs):
+        train_epochs(
+            tmp_path, lambda _, model: copy.deepcopy(model.state_dict()), epochs=epochs, takes_epochs=takes_epochs
+        )
+        assert "One machine" not in caplog.text
+
+
+def test_weight_averaging_that_is_handed_over_is_shared(tmp_path, caplog):
+    train_epochs(tmp_path, average_weights, epochs=16, handed_over=AveragedModel)
+    assert "One machine" not in caplog.text
+
+
+def test_watch_keeps_no_value_that_the_loop_has_dropped(tmp_path):
+    model = nn.Linear(8, 8)
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    outputs = torch.zeros(())
+    with Session(model, mailbox=tmp_path, split_work=True, sigterm=False).attach(optimizer) as run:
+        for rows in run.split(list(ROWS[:5]), epochs=1):
+            earlier = weakref.ref(outputs)
+            outputs = model(rows)
+            assert earlier() is None
+            outputs.mean().backward()
+            optimizer.step()
 
 
 def test_search_loads_nothing_from_a_lazy_mapping(tmp_path):

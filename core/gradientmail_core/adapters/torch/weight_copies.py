@@ -204,7 +204,7 @@ def _match_tensors(
 
 
 def find_holders(
-    holder: object, path: tuple[object, ...], addresses: set[int]
+    holder: object, path: tuple[object, ...], addresses: set[int], max_length: int = _MAX_TENSORS
 ) -> Iterator[tuple[tuple[object, ...], list[Tensor]]]:
     """Search an object recursively for modules, containers and single tensors that share no memory with the model.
 
@@ -212,16 +212,17 @@ def find_holders(
         holder: The object to search.
         path: The names that lead to ``holder`` from where the search began.
         addresses: The data pointers of the model's tensors.
+        max_length: A longer container of tensors is data, and isn't read.
 
     Yields:
         The path of each find, and its tensors.
     """
-    tensors = [local_shard(tensor) for tensor in _list_tensors(holder)] if path else []
+    tensors = [local_shard(tensor) for tensor in _list_tensors(holder, max_length)] if path else []
     if tensors and not any(tensor.data_ptr() in addresses for tensor in tensors):
         yield path, tensors
     elif len(path) < _MAX_DEPTH:
         for name, part in _list_parts(holder).items():
-            yield from find_holders(part, (*path, name), addresses)
+            yield from find_holders(part, (*path, name), addresses, max_length)
 
 
 def _list_parts(holder: object) -> Mapping[Any, object]:
@@ -243,7 +244,7 @@ def _list_parts(holder: object) -> Mapping[Any, object]:
     return vars(holder) if type(holder).__dictoffset__ else {}
 
 
-def _list_tensors(holder: object) -> list[Tensor]:
+def _list_tensors(holder: object, max_length: int = _MAX_TENSORS) -> list[Tensor]:
     """Return the plain floating-point tensors of a module, dictionary, list or tuple, or ``holder`` if it is one.
 
     A numpy array of floats counts too, and is returned as a tensor that shares its memory.
@@ -253,9 +254,9 @@ def _list_tensors(holder: object) -> list[Tensor]:
         values = (
             tensor for part in holder.modules() for tensor in (*part._parameters.values(), *part._buffers.values())
         )
-    elif isinstance(holder, dict) and dict.__len__(holder) <= _MAX_TENSORS:
+    elif isinstance(holder, dict) and dict.__len__(holder) <= max_length:
         values = dict.values(holder)
-    elif isinstance(holder, list | tuple) and len(holder) <= _MAX_TENSORS:
+    elif isinstance(holder, list | tuple) and len(holder) <= max_length:
         values = holder
     return [value for value in map(_view_array, values) if _is_plain(value)]
 

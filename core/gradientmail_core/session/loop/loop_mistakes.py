@@ -1,13 +1,13 @@
 """Tells the user what a hand-written loop does wrong when machines share its steps."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from types import FrameType
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from gradientmail_core.adapters.script_reader.script_loop import ScriptLoop
 from gradientmail_core.events import logger
 from gradientmail_core.session.driver.driver import Driver
+from gradientmail_core.session.loop.loop_variables import read_running_variables
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch.acting_watch import ActingWatch
@@ -28,34 +28,46 @@ class LoopMistakes:
         self._script: ScriptLoop | None = None
         self._acting: ActingWatch | None = None
         self._averages: ForgottenAverages | None = None
+        self._has_watched_averages = False
+        """Whether a step or a pause was watched since the last :meth:`warn`."""
         if self._model is not None and draws_data:
             from gradientmail_core.adapters.torch import acting_watch
 
             self._acting = acting_watch.ActingWatch(model)
 
-    def note_source(self, script: ScriptLoop, frame: FrameType | None, handed_over: Iterable[object]) -> None:
-        """Keep the findings in the loop's source until its first step is over, and search its variables for averages.
+    def note_source(self, script: ScriptLoop, handed_over: Iterable[object]) -> None:
+        """Keep the findings in the loop's source until its first step is over, and begin to look for averages.
 
         Args:
-            frame: The frame that runs the loop.
             handed_over: The objects of ``split(state=...)``.
         """
         self._script = script
-        if self._model is not None and frame is not None:
+        if self._model is not None:
             from gradientmail_core.adapters.torch import forgotten_averages
 
             known = [*handed_over, *(average.average for average in script.averages)]
-            averages = forgotten_averages.ForgottenAverages(self._model, {**frame.f_globals, **frame.f_locals}, known)
-            self._averages = averages if self._driver.state.ask_leader(averages.__bool__) else None
+            self._averages = forgotten_averages.ForgottenAverages(self._model, read_running_variables, known)
 
     @contextmanager
     def watch_step(self) -> Iterator[None]:
         """Enclose one of this machine's steps."""
-        with ExitStack() as watches:
-            for watch in (self._acting, self._averages):
-                if watch is not None:
-                    watches.enter_context(watch.step())
+        self._begin_watch(is_pause=False)
+        with nullcontext() if self._acting is None else self._acting.step():
             yield
+        self.end_watch()
+
+    def watch_pause(self) -> None:
+        """Begin to watch what the script does after an epoch's batches. :meth:`end_watch` follows."""
+        self._begin_watch(is_pause=True)
+
+    def end_watch(self) -> None:
+        """End the watch of a step or a pause, if one is running."""
+        if self._averages is not None:
+            self._averages.end()
+
+    def _begin_watch(self, *, is_pause: bool) -> None:
+        if self._averages is not None:
+            self._has_watched_averages |= self._averages.begin(is_pause=is_pause)
 
     def warn(self, *, sees_all_steps: bool, has_missed_epochs: bool) -> None:
         """After a step, give the warnings that are due, and leave a loop that can't be shared to one machine.
@@ -79,8 +91,9 @@ class LoopMistakes:
                 "The loop runs its model before it trains, on other inputs. If it makes its data in this way, as DQN "
                 "does, each machine would have its own memory, exploration and scores."
             )
-        averages = self._averages
-        if averages is not None and averages.is_due and (name := self._driver.state.ask_leader(lambda: averages.found)):
+        averages = self._averages if self._has_watched_averages else None
+        self._has_watched_averages = False
+        if averages is not None and (name := self._driver.state.ask_leader(lambda: averages.found)):
             self._averages = None
             admission.keep_alone(
                 f"`{name}` holds a moving average of the weights. On a further machine it would lack steps, or begin "

@@ -2,6 +2,7 @@
 
 import copy
 import ctypes
+import inspect
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -235,6 +236,23 @@ def _is_state(attribute: object) -> bool:
     except (ValueError, RecursionError):
         return False
     return not isinstance(attribute, str | PurePath)  # a path belongs to its machine
+
+
+def read_running_variables() -> dict[str, object]:
+    """Return the variables of the script's running function, such as ``train_one_epoch``, and of its caller."""
+    variables: dict[str, object] = {}
+    frames: list[FrameType] = []
+    frame = inspect.currentframe()
+    while frame is not None and len(frames) < 2:
+        is_ours = str(frame.f_globals.get("__name__")).startswith(("gradientmail_", "contextlib"))
+        if not is_ours and not frame.f_code.co_flags & inspect.CO_GENERATOR:  # a progress bar is a generator
+            frames.append(frame)
+        frame = frame.f_back
+    for frame in reversed(frames):
+        variables |= {**frame.f_globals, **frame.f_locals}
+        if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+            frame.f_locals.clear()  # it is a copy there, which would keep a step's outputs in the GPU's memory
+    return variables
 
 
 def find_caller() -> FrameType:

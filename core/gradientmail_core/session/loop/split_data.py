@@ -6,7 +6,7 @@ Special cases (Your own loop):
   ``loader.batches_seen``, accumulate by ``loader.ends_step``, and take its step from ``loader.position``. Of its moving
   averages, only PyTorch's ``AveragedModel`` and diffusers' ``EMAModel`` get updates for other machines' steps.
 * Any other moving average outside of ``state=`` keeps the job on one machine. It is noticed if it is a PyTorch model's,
-  if the loop's variables hold its tensors when the loop begins, and if it moves among the batches.
+  and if a variable of the loop's function or of its caller holds it. After 33 steps or epochs, only some are watched.
 * The index of ``enumerate`` isn't the batch's own. Look up cached data with ``loader.batch_index``. Batches near an
   epoch's border may be trained in the next or the previous one.
 * Between two epochs, ``for batch in loader`` reads all the data, so that you can score it.
@@ -414,6 +414,7 @@ class SplitData(Generic[T]):
         if self._is_closed:
             return
 
+        self._mistakes.end_watch()
         loop = self._loop or self._begin_loop()
         if not self._has_epochs:
             self._begin_next_epoch(loop.state)
@@ -436,6 +437,8 @@ class SplitData(Generic[T]):
             self._close_if_job_is_over()
         elif self._has_ended:
             self._share_final_objects()
+        if self._epoch_number < self._epoch_count:
+            self._mistakes.watch_pause()
 
     def _find_pass(self, state: LoopState) -> tuple[int, int]:
         """Return the steps after which the current ``for`` over this loader begins and ends, for a loop that sees all.
@@ -502,6 +505,7 @@ class SplitData(Generic[T]):
         self._is_between_epochs = False
         self._counter.show(min(self.position, self.steps - 1))
         yield start + epoch
+        self._mistakes.end_watch()  # while the model is the one that the script has seen
         if self._is_closed:
             return
         if not self._is_between_epochs:  # the script hasn't read the batches to their end
@@ -747,8 +751,8 @@ class SplitData(Generic[T]):
                 "on every machine."
             )
 
+        self._mistakes.note_source(script, [script_object.value for script_object in self._objects])
         frame = find_loop_frame(sys._getframe(1))
-        self._mistakes.note_source(script, frame, [script_object.value for script_object in self._objects])
         warnings: list[str] = []
         if self._outputs is None and frame is not None:
             self._on_leader(lambda _: warnings.extend(find_output_warnings(frame)))
